@@ -1,4 +1,8 @@
-"""Looks into a batch of any structure: for its digest, and to keep it while a loader reads on."""
+"""Looks into a batch of any structure: for its digest, and to keep it while a loader reads on.
+
+A digest shows whether a resume has read the same batches again. *Contents* protect a batch from a
+loader that reuses its buffers, when `run.ends_epoch` makes the feed fetch the next batch early.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +24,13 @@ from hpcai.run.tracked.forgotten import stored_members
 
 DIGESTED_VALUES = 64
 DIGESTED_ELEMENTS = 4096
-"""A digest reads so many values of a batch, and about so many elements of each array."""
+"""A digest reads so many values of a batch, and about so many elements of each array.
+
+It only serves a warning, so a sample will do: another batch differs almost everywhere.
+"""
 
 MAX_KEPT_VALUES = 100_000
+"""Bounds the walk through a batch, which may be huge or refer to itself."""
 
 Contents = list[tuple[Any, Any]]
 """Arrays, lists and dicts, each with a copy of what it holds."""
@@ -36,8 +44,13 @@ def digest_of(batch: Any) -> str:
 
 
 def _label(value: Any) -> str:
+    """Return what stands for a value in a digest; "" if it may differ between equal batches.
+
+    The `repr` of an unknown object, for example, may hold its address.
+    """
     cls: type = type(value)
     if arrays.library_of(cls) and value.dtype != object:
+        # Strides along all axes sample the whole array, and only the sample leaves a GPU.
         per_axis = max(2, int(DIGESTED_ELEMENTS ** (1 / max(1, value.ndim))))
         strides = tuple(slice(None, None, 1 + length // per_axis) for length in value.shape)
         with contextlib.suppress(TypeError, RuntimeError, ValueError):  # such as a sparse tensor
@@ -60,7 +73,11 @@ def contents_of(batch: Any) -> Contents:
 
 
 def exchange(contents: Contents) -> Contents:
-    """Put the contents back where they have changed. Return what was there, to undo this call."""
+    """Put the contents back where they have changed. Return what was there, to undo this call.
+
+    It writes in place, since the program already holds these objects. The step sees its own batch,
+    and the undo gives the loader back the buffers that it has filled for the next.
+    """
     changed = [(value, copy) for value, copy in contents if not _holds(value, copy)]
     replaced = [(value, _copy_of(value)) for value, _ in changed]
     for value, copy in changed:
@@ -75,6 +92,7 @@ def exchange(contents: Contents) -> Contents:
 
 
 def _copy_of(value: Any) -> Any:
+    """Copy one level only: the members of a container have their own entries in `Contents`."""
     if isinstance(value, list | dict):
         return dict(value) if isinstance(value, dict) else list(value)
     return arrays.copy_array(value, None)
@@ -85,6 +103,7 @@ def _holds(value: Any, copy: Any) -> bool:
     if isinstance(value, dict):
         return list(value) == list(copy) and _holds([*value.values()], [*copy.values()])
     if isinstance(value, list):
+        # By identity, since `==` on members that are arrays gives no single answer.
         return [*map(id, value)] == [*map(id, copy)]
     try:
         differs = value != copy
@@ -95,13 +114,17 @@ def _holds(value: Any, copy: Any) -> bool:
 
 
 def _is_record(value: Any) -> bool:
+    """Return whether an object only groups fields, and so is part of the batch and safe to copy."""
     return dataclasses.is_dataclass(value) or isinstance(
         value, SimpleNamespace | collections.UserDict
     )
 
 
 def _within(batch: Any, limit: int, enters: Callable[[Any], bool]) -> Iterator[Any]:
-    """Yield up to `limit` values of a batch, the outer ones first. It runs none of their code."""
+    """Yield up to `limit` values of a batch, the outer ones first.
+
+    It runs none of their code, since a subclass's methods may read data or draw random numbers.
+    """
     found = [batch]
     for value in found:  # which grows meanwhile
         yield value

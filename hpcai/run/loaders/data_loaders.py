@@ -1,7 +1,10 @@
 """PyTorch's DataLoaders in `Run.batches`, and the choice of a loader's feed.
 
-All ranks draw the same order for an epoch, and each loads its share of every batch. That is done
-under a seed of its own, so random transforms depend neither on the workers nor on restarts.
+All ranks draw the same order for an epoch, and each loads its *share* of every global batch. So a
+position in that order resumes on any number of ranks. Each share is loaded under a seed of its own,
+so random transforms depend neither on the workers nor on restarts.
+
+Data are *shared* if all ranks have the same data set, and *own* if each rank has another.
 """
 
 from __future__ import annotations
@@ -52,6 +55,8 @@ TORCH_DATA = "torch.utils.data"
 PREPARED_LOADER = ("accelerate.data_loader", "DataLoaderStateMixin")
 
 _ITEMS = (int, float, str, os.PathLike, np.generic)
+# A class is known by its `__iter__`: hpcai replaces that loop, so a subclass that overrides it
+# would lose its own behavior.
 _PLAIN_LOOPS = ("DataLoader.__iter__", "StatefulDataLoader.__iter__")
 _DISTRIBUTED_LOOPS = ("DistributedSampler.__iter__", "StatefulDistributedSampler.__iter__")
 _WORKER_OPTIONS = (
@@ -69,6 +74,9 @@ def feed_of(
     before: Any = None,
 ) -> BatchFeed:
     """Return a loader's feed. Collective.
+
+    A feed that can seek is preferred, since it resumes on any number of ranks without reading
+    again. A replayed feed takes whatever cannot be divided.
 
     Args:
         data: as for `Run.batches`.
@@ -89,12 +97,15 @@ def feed_of(
     if not isinstance(loader, Iterable) or isinstance(loader, (str, bytes, Mapping)):
         raise UsageError(f"batches expected a loader or another iterable of batches, got {name}")
     if data != "shared" and arrays.is_subclass(type(loader), *PREPARED_LOADER):
+        # accelerate has divided the batches already.
         return PreparedFeed(loader, job, start, replays)
     replayed = WrapperFeed if len(loaders_within(loader)) > 1 else ReplayFeed
     if data == "own":
         return replayed(loader, job, start, replays, "")
     reason = "which is not a plain DataLoader with batches of a map-style dataset"
     if _is_map_style(loader):
+        # Only a SampledFeed's state has a "seed". A resume keeps the checkpoint's choice, since a
+        # second guess might differ, and the position would then mean something else.
         if data or before is None or "seed" in before:
             feed = SampledFeed(loader, job, start)
             if feed.is_shared(job.comm, compares_samples=not data, was_shared=before is not None):
@@ -109,14 +120,21 @@ def feed_of(
 
 
 def samples_of(loader: Any) -> int | None:
-    """Return the number of a loader's samples, if that is known."""
+    """Return the number of a loader's samples, if that is known.
+
+    By this number a run that begins at another's checkpoint sees that it has other data.
+    """
     if _is_map_style(loader):
         return len(loader.dataset)
     return getattr(loader_within(loader), "samples", None)
 
 
 class SampledFeed(SeekingFeed):
-    """A DataLoader of a map-style data set. The position counts the samples of all ranks."""
+    """A DataLoader of a map-style data set. The position counts the samples of all ranks.
+
+    The program's DataLoader cannot begin within an epoch, so it is never iterated. A second one,
+    `_loading`, has the same options for workers, and loads the shares that this feed asks for.
+    """
 
     def __init__(self, loader: Any, job: Job, start: tuple[int, int]):
         super().__init__(loader, job)
@@ -142,7 +160,10 @@ class SampledFeed(SeekingFeed):
             if self._is_stateful
             else SimpleNamespace(seed=seed, epoch=start[1], position=0)
         )
+        # Ranks are often seeded differently, for dropout, but must draw the same order.
         self._at.seed = comm.broadcast_object(self._at.seed)
+        # Drawn twice under one seed, to see whether the sampler has a state. The ranks also compare
+        # these batches; a whole epoch may be too long to list.
         self._first_batches, again = (list(itertools.islice(self._drawn(0), 100)) for _ in range(2))
         self._depends_on_past = self._first_batches != again  # as if it shuffles in place
         self._count_batches()
@@ -155,6 +176,7 @@ class SampledFeed(SeekingFeed):
             sampler=self._tasks,
             collate_fn=_unchanged,
             worker_init_fn=shares.start_worker,
+            # Without a generator of its own, each start would draw from the program's.
             generator=generator.manual_seed(generators.mixed(seed, self._rank)),
             **{name: getattr(loader, name) for name in _WORKER_OPTIONS},
         )
@@ -166,12 +188,14 @@ class SampledFeed(SeekingFeed):
 
     def from_state(self, state: dict[str, Any]) -> None:
         """Take the seed and the position."""
+        # Between two epochs the data set may change; within one, the position would be wrong.
         if state["position"] and state["samples"] != len(self.loader.dataset):
             raise DataError(
                 f"expected the {counted(state['samples'], 'sample')} with which the epoch began, "
                 f"got {len(self.loader.dataset):,}; resume with the same data"
             )
         self._at.seed = state["seed"]
+        # Such a sampler's order builds on the earlier epochs', so those are drawn again.
         while self._depends_on_past and self._at.epoch < state["epoch"]:
             collections.deque(self._drawn(0), maxlen=0)
             self._at.epoch += 1
@@ -179,13 +203,19 @@ class SampledFeed(SeekingFeed):
         self._at.position = state["position"]
 
     def begin_epoch(self, epoch: int) -> None:
-        """Also take the seed that the program has now."""
+        """Also take the seed that the program has now.
+
+        A resume makes a new feed, which would take that seed too. Both must draw the same order.
+        """
         if not self._is_stateful:
             self._at.seed = self._comm.broadcast_object(self._seed())
         super().begin_epoch(epoch)
 
     def is_shared(self, comm: Communicator, compares_samples: bool, was_shared: bool) -> bool:
-        """Return whether the ranks' data look alike, with a warning if that is in doubt."""
+        """Return whether the ranks' data look alike, with a warning if that is in doubt.
+
+        Dividing data that the program has divided already would silently skip samples. Collective.
+        """
         count = len(self.loader.dataset)
         if _differs(comm, (count, self._first_batches)):
             return False
@@ -203,8 +233,10 @@ class SampledFeed(SeekingFeed):
         everywhere = comm.allreduce_object(set(stable), set.intersection)
         if _differs(comm, [stable[n] for n in sorted(everywhere)]):
             return False
+        # Values that are random, or the same in all samples, cannot show a difference.
         is_in_doubt = len(everywhere) < len(fields) or len(set(loaded)) < 2
         if votes.any_true(comm, is_in_doubt) and not self._is_distributed:
+            # Random transforms hide the samples, but not the arrays from which they are made.
             if not was_shared and _differs(comm, _first_items(self.loader.dataset)):
                 return False
             self._warn(
@@ -245,13 +277,17 @@ class SampledFeed(SeekingFeed):
             )
 
     def whole_epoch(self) -> Iterable[tuple[Any, bool]]:
-        """Deal out whole batches. A rank that lacks one repeats the first, as FSDP needs."""
+        """Deal out whole batches. A rank that lacks one repeats the first, which does not count.
+
+        FSDP's forward pass is collective, so all ranks need equally many batches.
+        """
         if self._is_distributed and self._sampler.drop_last:
             self._warn(
                 "run.evaluate() ignores the sampler's drop_last=True and takes each sample once, "
                 "so its result covers the whole dataset. No action is needed."
             )
         parts = self.size if self._is_distributed else 1
+        # With a DistributedSampler, `batch_size` is one rank's, so a global batch is cut again.
         dealt = (
             batch[part::parts] for batch in self._drawn(0, drops=False) for part in range(parts)
         )
@@ -263,6 +299,7 @@ class SampledFeed(SeekingFeed):
     def _count_batches(self) -> None:
         """Set `batch` and `steps`, from the size of the first batch."""
         first = len(self._first_batches[0]) if self._first_batches else self.size
+        # Each rank needs a sample in every step, so smaller batches are joined.
         self._joined = ceil_div(self.size, first)
         self.batch = self._joined * first
         samples = len(self.loader) * first
@@ -273,15 +310,22 @@ class SampledFeed(SeekingFeed):
         elif self._cuts_evenly and isinstance(self._sampler, Sized):
             samples = len(self._sampler)
         self.steps, rest = divmod(samples, self.batch)
+        # As in `_at_least`: a rest with fewer samples than ranks joins the batch before it.
         self.steps += not self.steps or (rest >= self.size and not self._drops_last)
 
     @property
     def _drops_last(self) -> bool:
+        """A DataLoader that was given a `batch_sampler` has `drop_last` only there."""
         return self.loader.drop_last or getattr(self.loader.batch_sampler, "drop_last", False)
 
     def _seed(self) -> int:
-        """Return a seed from the sampler's, if it has one, else from the loader's or PyTorch's."""
+        """Return a seed from the sampler's, if it has one, else from the loader's or PyTorch's.
+
+        It uses initial seeds and not present states where it can, since a resume finds the same
+        ones. The first step gives each of a program's loops another order.
+        """
         own = self._own_generators
+        # 0 is the sampler's default, and so no choice of the program's.
         if self._is_distributed and self._sampler.seed:
             seeds = [self._sampler.seed]
         elif own:
@@ -302,6 +346,8 @@ class SampledFeed(SeekingFeed):
             return _cut(order[position:], batch_sampler.batch, self.loader.drop_last)
         seed = generators.mixed(self._at.seed, self._at.epoch)
         if self._is_distributed:
+            # The sampler itself yields one rank's part, padded with repeated samples. A global
+            # order has each sample once, on any number of ranks.
             order = np.arange(len(self._sampler.dataset))
             if self._sampler.shuffle:
                 np.random.default_rng([seed, abs(self._sampler.seed)]).shuffle(order)
@@ -313,8 +359,10 @@ class SampledFeed(SeekingFeed):
 
     def _rest_of_epoch(self) -> EpochBatches:
         at = self._at
+        # The workers prefetch, so they read the order ahead of the position, with a copy of `at`.
         batches, ahead = itertools.tee(_at_least(self.size, self._drawn(at.position)))
         self._tasks.pending = _share_tasks(ahead, self._rank, self.size, copy.copy(at))
+        # The following batch's size is 0 at the end, so the last batch is known as it is yielded.
         sizes = itertools.pairwise(itertools.chain(map(len, batches), [0]))
         for (size, following), share in zip(sizes, self._loading, strict=True):
             at.last_batch = size
@@ -324,7 +372,11 @@ class SampledFeed(SeekingFeed):
 
 
 class _Tasks:
-    """A sampler that gets new tasks for each epoch, so that workers can stay."""
+    """A sampler that gets new tasks for each epoch.
+
+    A DataLoader's sampler cannot be replaced, and a new DataLoader would restart persistent
+    workers.
+    """
 
     pending: Iterator[ShareTask]
 
@@ -335,6 +387,10 @@ class _Tasks:
 def _share_tasks(
     batches: Iterable[list[Any]], rank: int, size: int, at: Any
 ) -> Iterator[ShareTask]:
+    """Yield a rank's share of each batch, with seeds for its random transforms.
+
+    The seeds are the share's position in the epoch, which no worker and no restart changes.
+    """
     position = at.position
     for batch in batches:
         start = len(batch) * rank // size
@@ -344,7 +400,10 @@ def _share_tasks(
 
 
 class _Shares:
-    """A data set whose items are a rank's collated shares of batches."""
+    """A data set whose items are a rank's collated shares of batches.
+
+    One item is a whole share, so that loading and collating run under one seed, in any worker.
+    """
 
     def __init__(self, loader: Any):
         self._dataset = loader.dataset
@@ -353,6 +412,7 @@ class _Shares:
 
     def start_worker(self, number: int) -> None:
         """Let `get_worker_info` show the program's data set, and call its `worker_init_fn`."""
+        # WorkerInfo forbids assignments, and a `worker_init_fn` often opens files on `dataset`.
         object.__setattr__(sys.modules[TORCH_DATA].get_worker_info(), "dataset", self._dataset)
         if self._worker_init is not None:
             self._worker_init(number)
@@ -361,20 +421,26 @@ class _Shares:
         seeds, indices = task
         with generators.seeded(*seeds):
             if not indices:
+                # An epoch has fewer samples than ranks. A `collate_fn` may fail on an empty list.
                 return empty_batch(self._collate([self._dataset[0]]))
+            # As PyTorch's own fetcher does, for data sets that read a batch at once.
             if getattr(self._dataset, "__getitems__", None):
                 return self._collate(self._dataset.__getitems__(indices))
             return self._collate([self._dataset[index] for index in indices])
 
 
 def empty_batch(batch: Any) -> Any:
-    """Return a batch without samples, from a collated batch of one."""
+    """Return a batch without samples, from a collated batch of one.
+
+    A rank without samples must still make the step, since the others wait in its collectives.
+    """
     if hasattr(batch, "ndim"):
         return batch[:0] if batch.ndim else batch
     if isinstance(batch, Mapping):
         return {name: empty_batch(values) for name, values in batch.items()}
     if not isinstance(batch, (list, tuple)):
         raise UsageError("expected a sample for each rank to collate; give drop_last=True")
+    # A list of plain values has one for each sample. Any other list has the sample's fields.
     if not batch or isinstance(batch[0], (str, bytes, int, float)):
         return batch[:0]
     parts = [empty_batch(part) for part in batch]
@@ -382,10 +448,12 @@ def empty_batch(batch: Any) -> Any:
 
 
 def _unchanged(batch: Any) -> Any:
+    """A `collate_fn` for shares that are collated already. Spawned workers cannot get a lambda."""
     return batch
 
 
 def _is_map_style(loader: Any) -> bool:
+    """Return whether a loader's batches follow from indices alone, so that a feed can seek."""
     return (
         arrays.is_subclass(type(loader), TORCH_DATA, "DataLoader")
         and type(loader).__iter__.__qualname__ in _PLAIN_LOOPS
@@ -396,16 +464,24 @@ def _is_map_style(loader: Any) -> bool:
 
 
 def _attributes(value: Any) -> Iterable[Any]:
+    """Return an object's stored attributes, without running any of its properties."""
     return getattr(value, "__dict__", {}).values()
 
 
 def _differs(comm: Communicator, value: Any) -> bool:
+    """Return whether any rank's value differs from rank 0's. Collective.
+
+    Only a digest travels, and no rank gathers a list of all ranks' values.
+    """
     digest = digest_of_text(repr(value))
     return votes.any_true(comm, comm.broadcast_object(digest) != digest)
 
 
 def _first_items(value: Any, depth: int = 5) -> Any:
-    """Return the first items of a data set's lists and arrays, before any random transform."""
+    """Return the first items of a data set's lists and arrays, before any random transform.
+
+    It only breaks a tie when the samples tell nothing. The limits keep it cheap for any data set.
+    """
     with contextlib.suppress(Exception):  # a sparse tensor, say, which then tells nothing
         if isinstance(value, _ITEMS):
             return value
@@ -425,13 +501,18 @@ def _first_items(value: Any, depth: int = 5) -> Any:
 
 
 def _values_in(batch: Any) -> tuple[str, ...]:
-    """Return a digest of each array, number and text in an object of any class."""
+    """Return a digest of each array, number and text in an object of any class.
+
+    Pickle serves as a walk that reaches the members of any class. Each value gets its own digest,
+    so that the random ones can be left out of the comparison.
+    """
     found = []
 
     class ValueFinder(pickle.Pickler):
         def persistent_id(self, value: Any) -> int | None:
             if arrays.library_of(value.__class__):
                 found.append(checksum(arrays.as_bytes(arrays.host(value))))
+                # Any id keeps pickle from entering the array.
                 return 0
             if isinstance(value, (int, float, str, bytes)):
                 found.append(digest_of_text(repr(value)))
@@ -442,7 +523,11 @@ def _values_in(batch: Any) -> tuple[str, ...]:
 
 
 def _sampled(batch_sampler: Any, own: list[Any], seed: int, skipped: int) -> Iterator[list[Any]]:
-    """Yield a sampler's batches after `skipped` samples. `own` has its generators."""
+    """Yield a sampler's batches after `skipped` samples. `own` has its generators.
+
+    The sampler draws in chunks, each under its own seed. So the order does not depend on what the
+    steps draw in between, and the program's generators stay as they are.
+    """
     batches = itertools.chain(batch_sampler)  # starts the sampler only under the seed
     for number in itertools.count():
         with generators.seeded(seed, number, others=own):
@@ -463,6 +548,8 @@ def _cut(order: Any, size: int, drop_last: bool) -> Iterator[list[Any]]:
 
 def _at_least(size: int, batches: Iterable[list[Any]]) -> Iterator[list[Any]]:
     """Join batches until each has `size` samples.
+
+    A full batch is held back until the next is full, so that a short rest can join it.
 
     >>> list(_at_least(2, [[0], [1], [2, 3], [4]]))
     [[0, 1], [2, 3, 4]]

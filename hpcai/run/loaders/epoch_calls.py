@@ -2,6 +2,9 @@
 
 The method is wrapped in its class while a run is open. An object of the program gets no attribute,
 so its copies, pickles and `state_dict` stay as they are, and each call arrives unchanged.
+
+Reading `epoch` would not do: no value shows `set_epoch(0)` after 0, and some objects have no such
+attribute. A class may have several listeners, since ranks may be threads, each with its own run.
 """
 
 from __future__ import annotations
@@ -24,7 +27,10 @@ _lock = threading.Lock()  # ranks may be threads
 
 
 def is_watched(cls: type, listener: Listener) -> bool:
-    """Return whether a listener hears of the calls of a class."""
+    """Return whether a listener hears of the calls of a class.
+
+    Only then does hearing no call mean that the program has made none.
+    """
     return listener in _listeners.get(cls, ())
 
 
@@ -33,6 +39,7 @@ def watch(cls: Any, listener: Listener) -> None:
     method = inspect.getattr_static(cls, "set_epoch", None)
     with _lock, contextlib.suppress(TypeError):
         if cls not in _listeners and inspect.isfunction(method):
+            # Raises TypeError for another signature, which the run could not call itself.
             inspect.signature(method).bind(None, 0)
             _own_methods[cls] = vars(cls).get("set_epoch")
             cls.set_epoch = _observed(cls, method)
@@ -42,7 +49,11 @@ def watch(cls: Any, listener: Listener) -> None:
 
 
 def watch_named(names: Collection[str], listener: Listener, base: type) -> None:
-    """Watch the subclasses of these names. After a resume their objects are not known yet."""
+    """Watch the subclasses of these names. A checkpoint has only the names.
+
+    After a resume the program calls `set_epoch` before the run has seen the object.
+    """
+    # `base.__subclasses__()` would fail for `type` itself, which is among `object`'s subclasses.
     subclasses: list[type] = type.__subclasses__(base)
     for cls in subclasses:
         if cls.__name__ in names:
@@ -57,16 +68,21 @@ def unwatch(listener: Listener) -> None:
             _listeners[cls].remove(listener)
             if not _listeners[cls]:
                 del _listeners[cls]
+                # A class that only inherited the method must inherit it again, and not keep a copy.
                 delattr(cls, "set_epoch")
                 if method := _own_methods.pop(cls):
                     cls.set_epoch = method  # type: ignore[attr-defined]
 
 
 def _observed(cls: type, method: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a `set_epoch` that passes its arguments on unchanged, and then tells the listeners."""
+
     @functools.wraps(method)
     def set_epoch(target: Any, /, *args: Any, **kwargs: Any) -> Any:
         result = method(target, *args, **kwargs)
+        # A copy, since another thread's run may end meanwhile.
         for listener in [*_listeners.get(cls, ())]:
+            # The epoch may come by keyword, under any name.
             listener(target, next(iter([*args, *kwargs.values()]), None))
         return result
 

@@ -1,4 +1,9 @@
-"""`Epochs`: the batches of `Run.batches` and `Run.evaluate`."""
+"""`Epochs`: the batches of `Run.batches` and `Run.evaluate`.
+
+A *feed* (feeds.py) yields a loader's batches from a position that checkpoints hold. A loop's *plan*
+is its global batch, steps of an epoch, ranks, samples and order; a resume compares plans to warn of
+changed training. A *flat* loop is one outside of `Run.epochs`.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +31,7 @@ from hpcai.run.tracked import arrays, forgotten, generators
 from hpcai.run.tracked.recovering import loader_within
 
 COMPARED_BATCHES = 8
+"""A list's first batches show another shuffle, and hashing all would read the whole data set."""
 
 _OTHER_BATCHES_WARNING = (
     "The resume has read this epoch's finished batches again to skip them, and got other ones than "
@@ -37,7 +43,10 @@ _OTHER_BATCHES_WARNING = (
 
 
 class SizedBatches(Iterator[Any]):
-    """A loop's batches that are left. Its length counts all of them, also after a resume."""
+    """A loop's batches that are left. Its length counts all of them, also after a resume.
+
+    So a mean such as `total / len(batches)` is the same with and without a restart.
+    """
 
     def __init__(self, batches: Iterator[Any], length: int):
         self._batches = batches
@@ -72,18 +81,19 @@ class Epochs:
 
     @property
     def epoch(self) -> int:
-        """As `Run.epoch`."""
+        """As `Run.epoch`: that of `Run.epochs`, unless the loop over batches counts its own."""
         return self._epoch if self.outer_epoch is None else self.outer_epoch
 
     @property
     def ends_epoch(self) -> bool:
-        """As `Run.ends_epoch`."""
+        """As `Run.ends_epoch`. The feed is asked only now, since it may have to read ahead."""
         if self._is_last is None and self._feed:
             return self._feed.ends_epoch()
         return bool(self._is_last)
 
     def resume(self, plans: dict[str, list[Any]], fills: str | None) -> None:
         """Take the plans of a checkpoint, and its rule for missing values if that is an old one."""
+        # `plans` goes into the next checkpoint. Each saved plan is compared once, and then dropped.
         self.plans = dict(plans)
         self._saved_plans = dict(plans)
         self.fills = fills
@@ -96,6 +106,7 @@ class Epochs:
             "first_batches": self.replays.first_batches,
             "looks_ahead": self.replays.looks_ahead,
         }
+        # Empty members are left out, and `resume_rank` reads them as empty.
         return {name: value for name, value in state.items() if value}
 
     def resume_rank(self, read: Callable[[str], Any], has_same_ranks: bool) -> None:
@@ -103,11 +114,16 @@ class Epochs:
         self.replays.resume(read("wrappers"), has_same_ranks)
         self.replays.saved_digests = read("digests")
         self.replays.first_batches = read("first_batches")
+        # A copy, since `first_batches` grows with this start's epochs.
         self.replays.saved_first_batches = dict(self.replays.first_batches)
         self.replays.looks_ahead = bool(read("looks_ahead"))
 
     def keep_fill_rule(self, *values: Any) -> None:
-        """Let the loaders among these values read as in the release that began the run."""
+        """Let the loaders among these values read as in the release that began the run.
+
+        Releases differ in which values of a file count as missing, and a resume must not change the
+        data under a run.
+        """
         if not self.fills:
             return
         for loader in map(loader_within, values):
@@ -125,13 +141,16 @@ class Epochs:
         is_tracked: bool,
     ) -> int | None:
         """Give a loop its feed, at its position. Return the step that it ends at. Collective."""
+        # Read first, since making a feed calls `set_epoch`.
         epochs_before = _given_epochs(loader)
+        # Consecutive flat loops over one loader share a feed, and so its position and its workers.
         goes_on = outer is None and self._feed and self._feed.loader is loader
         if outer is not None:
             self._choose_feed_in_epoch(loop, outer, loader, data, is_tracked)
         elif goes_on:
             self._loop.data = None  # this loop takes its position
         else:
+            # The epochs count on, so that a loader made anew in each epoch does not repeat epoch 0.
             start = (loop.first_step, self._feed.state()["epoch"] if self._feed else 0)
             self.close()
             self._feed = feed_of(loader, self._job, data, start, self.replays, loop.data)
@@ -140,6 +159,7 @@ class Epochs:
         self._loop = loop
         self._outer = outer
         if loop.data is not None:
+            # A state's keys tell the kind of feed. Older checkpoints have no "setup".
             if (loop.data.keys() ^ feed.state().keys()) - {"setup"}:
                 former = "shared" if "seed" in loop.data else "own"
                 raise CheckpointError(
@@ -151,6 +171,7 @@ class Epochs:
             feed.from_state(loop.data)
         state = feed.state()
         self._warn_of_replaced(epochs_before, state["epoch"])
+        # Checkpoints of version 0.3 have no `batch_index`. Dividing is wrong for uneven batches.
         index = loop.batch_index or feed.index or state["position"] // (feed.batch or 1)
         feed.index = index if state["position"] else 0
         if is_new:
@@ -168,7 +189,11 @@ class Epochs:
 
     @advisory()
     def _warn_of_replaced(self, given: Mapping[str, int], epoch: int) -> None:
-        """Name a part whose epoch is neither an earlier one of the run's, nor the next."""
+        """Name a part whose epoch is neither an earlier one of the run's, nor the next.
+
+        Such a number is probably the program's own schedule, which the run's `set_epoch`
+        overwrites. A wrapper's parts keep the program's numbers, and need no warning.
+        """
         self._highest = max(self._highest, epoch)
         for name, number in given.items() if not isinstance(self._feed, WrapperFeed) else ():
             if number > self._highest + 1:
@@ -186,6 +211,7 @@ class Epochs:
         if self._outer is not outer:
             self.close()
         feed = self._feeds_of_epoch.get(loop.number)
+        # The iterator's position would depend on earlier epochs, which a resume skips.
         if isinstance(loader, Iterator) and feed and feed.loader is loader:
             raise UsageError(
                 "batches expected a loader that starts again in each of run.epochs, got the same "
@@ -193,6 +219,7 @@ class Epochs:
             )
         if self._feed:
             self._feed.close()
+        # A feed that can seek is kept, so that its persistent workers last from epoch to epoch.
         if not feed or feed.loader is not loader or isinstance(feed, ReplayFeed):
             # The first loop has the order of a flat one, and each further loop has another.
             first_step = outer.record.first_step
@@ -202,6 +229,7 @@ class Epochs:
             feed.check_resumable(is_tracked)
         self._feed = self._feeds_of_epoch[loop.number] = feed
         if loop.data is None:
+            # If the last epoch's loop stopped early, the rest of that order is dropped.
             self._feed.begin_epoch(before["epoch"] + bool(before["position"]) if before else 0)
 
     @advisory()
@@ -212,6 +240,7 @@ class Epochs:
         """
         feed = self._feed
         samples = feed.state().get("samples", 0)
+        # Flat loops share one key, since a checkpoint lies in the latest of them.
         key = "" if self._outer is None else loop.place
         order = _order_of(feed.loader)
         self.plans[key] = [feed.batch, feed.steps, feed.size, samples, order]
@@ -237,6 +266,7 @@ class Epochs:
             return  # the next epoch has other data
         if (batch, steps) == (feed.batch, feed.steps):
             return
+        # The advice names the loader's own `batch_size`, if one restores the global batch.
         size, rest = divmod(batch, feed.size if feed.is_per_rank else 1)
         if batch != feed.batch and not rest:
             advice = f"give each rank's loader batch_size={size}"
@@ -257,7 +287,10 @@ class Epochs:
         self.close()
 
     def is_complete(self, loop: LoopRecord) -> bool:
-        """Return whether the latest loop has made all its steps or epochs."""
+        """Return whether the latest loop has made all its steps or epochs.
+
+        A loop that has ended otherwise was stopped, and one that is complete is empty in a resume.
+        """
         epochs = self._feed.state()["epoch"] - loop.first_epoch
         pairs = zip((self._job.step - loop.first_step, epochs), loop.limits, strict=True)
         return any(limit is not None and done >= limit for done, limit in pairs)
@@ -265,6 +298,7 @@ class Epochs:
     def batches(self, steps: Steps, total: int | None) -> Iterator[Any]:
         """Return the batches of the loop that has begun. Collective."""
         batches = self._batches(steps, total)
+        # Only within `Run.epochs` does `Run.batches` promise a `len`.
         if not steps.is_in_epoch:
             return batches
         lengths = (self._loop.total, (self._loop.epochs or 0) * self._feed.steps)
@@ -275,12 +309,15 @@ class Epochs:
         feed = self._feed
         job = self._job
         self._is_last = False
+        # A finished loop is empty, and prints nothing.
         if total == job.step:
             return steps.until(total)
+        # Only for the progress line: a loop over epochs ends by its data, not by this estimate.
         expected = total
         if total is None and feed.steps:
             expected = job.step + (self._loop.epochs - self._epoch) * feed.steps - feed.index
         numbers = steps.until(total, expected)
+        # Only a new plan is printed, and not one line for each epoch.
         if (plan := feed.plan()) != self._plan:
             self._plan = plan
             length = f"; {counted(feed.steps, 'step')} an epoch" if feed.steps else ""
@@ -289,16 +326,19 @@ class Epochs:
         return self._one_in_each(numbers, steps)
 
     def _one_in_each(self, numbers: Iterator[int], steps: Steps) -> Iterator[Any]:
+        """Yield one batch in each step. It is taken within the step, so no checkpoint skips it."""
         feed = self._feed
         for _ in numbers:
             yield self._take()
             # Still within the step, so that its vote and its checkpoint know of the epoch's end.
             self._is_last = feed.end_step()
             if self._is_last and self._epoch + 1 == self._loop.epochs:
+                # An iterable's length may be unknown, so the last epoch ends the loop by a request.
                 steps.exchange.request(STOP)
 
     def _take(self) -> Any:
         """Return a step's batch."""
+        # The epoch advances only now, so that `run.epoch` stays right after an epoch's last batch.
         if self._is_last:
             self._epoch += 1
         self._highest = max(self._highest, self._loop.first_epoch + self._epoch)
@@ -308,28 +348,32 @@ class Epochs:
 
     def record_position(self, loop: LoopRecord) -> None:
         """Write the feed's position into the record of its loop, for a checkpoint."""
+        # The latest loop may be one of `steps`, which the feed's position does not belong to.
         if loop is self._loop and self._feed:
             loop.data = self._feed.state()
             loop.batch_index = self._feed.index
 
     def close(self) -> None:
-        """End the feed's workers."""
+        """End the feed's workers, which would otherwise outlive a run that is left in an epoch."""
         if self._feed:
             self._feed.close()
         self._feed = None
         self._feeds_of_epoch = {}
 
     def evaluate(self, loader: Any, function: Callable[[Any], Any], data: str | None) -> Any:
-        """Do as `Run.evaluate`."""
+        """Do as `Run.evaluate`. A data set that training shares keeps its epoch."""
         with self.replays.evaluating():
             return self._evaluate(loader, function, data)
 
     def _evaluate(self, loader: Any, function: Callable[[Any], Any], data: str | None) -> Any:
+        """Sum values and counts over the ranks: a mean of means is wrong for uneven batches."""
         job = self._job
         with job.errors_of_all_ranks():
             job.require_same_call("evaluate")
             parts = (loader, getattr(loader, "batch_sampler", None))
             drops = any(getattr(part, "drop_last", False) for part in parts)
+            # Every sample must count, and a pass over the training's loader would disturb its
+            # position.
             if drops or (self._feed and self._feed.loader is loader):
                 raise UsageError(
                     "evaluate expected a loader of its own with drop_last=False; make another one"
@@ -346,9 +390,11 @@ class Epochs:
                         "evaluate expected an array with a value for each sample, got "
                         f"{short_repr(values)}; give a loss reduction='none'"
                     )
+                # float64, since a sum of many 16-bit or 32-bit values loses digits.
                 values = arrays.host(values).astype(np.float64, casting="same_kind")
                 if counts:
                     totals = _added(totals, {name: np.array([values.sum(), values.size])})
+        # As objects, since a rank without batches does not know the names.
         totals = job.comm.allreduce_object(totals, _added)
         if not totals:
             raise UsageError("evaluate expected a batch, got none; give a loader, not an iterator")
@@ -358,7 +404,10 @@ class Epochs:
 
 @advisory(dict)
 def _given_epochs(loader: Any) -> dict[str, int]:
-    """Return the epochs of a loader's parts by their class. PyTorch's sampler only shuffles."""
+    """Return the epochs that a loader's dataset and samplers have, by the name of their class.
+
+    A DistributedSampler is left out: its epoch only seeds a shuffle, so replacing it loses nothing.
+    """
     parts = {type(part).__name__: part for part in epoch_takers(loader)}
     parts.pop("DistributedSampler", None)
     return {name: epoch_of(part) or 0 for name, part in parts.items()}
@@ -366,9 +415,13 @@ def _given_epochs(loader: Any) -> dict[str, int]:
 
 @advisory(str)
 def _order_of(loader: Any) -> str:
-    """Return a digest of the first batches of a list; "" for another loader."""
+    """Return a digest of the first batches of a list; "" for another loader.
+
+    A resume skips a list's batches by index, which is wrong if the program has shuffled it anew.
+    """
     if not isinstance(loader, (list, np.ndarray)):
         return ""
+    # A subclass's own `__iter__` is bypassed, since it may read data or draw random numbers.
     stored = np.asarray(loader) if isinstance(loader, np.ndarray) else list.__iter__(loader)
     batches = [*itertools.islice(stored, COMPARED_BATCHES)]
     labels = [label(batch, batches[0], forgotten.stored_members) for batch in batches]
@@ -376,6 +429,7 @@ def _order_of(loader: Any) -> str:
 
 
 def _describe(batch: int, steps: int) -> str:
+    """Describe a plan for a warning. A feed gives 0 for what it does not know."""
     parts = [f"a global batch of {batch:,}"] if batch else []
     if steps:
         parts.append(f"{counted(steps, 'step')} an epoch")
@@ -383,4 +437,5 @@ def _describe(batch: int, steps: int) -> str:
 
 
 def _added(a: dict[Any, Any], b: dict[Any, Any]) -> dict[Any, Any]:
+    """Add two dicts of sums. Either may lack names, as that of a rank without batches does."""
     return {name: a.get(name, 0) + b.get(name, 0) for name in a | b}

@@ -1,6 +1,8 @@
-"""The sources of `Run.batches`, and that for hpcai's loader.
+"""The base of all feeds, and the feed of hpcai's loader.
 
-data_loaders.py has the one for PyTorch's DataLoaders, and replayed_feeds.py those for any iterable.
+A *feed* gives `Run.batches` one interface to every kind of loader: batches, and a position that a
+checkpoint can hold. A feed either seeks to that position, or reads the epoch again up to it.
+data_loaders.py has the feed of PyTorch's DataLoaders, and replayed_feeds.py those of any iterable.
 """
 
 from __future__ import annotations
@@ -38,7 +40,10 @@ class BatchFeed(ABC):
 
     @abstractmethod
     def state(self) -> dict[str, Any]:
-        """Return the "epoch", the "position" in it and more, as JSON that is equal on all ranks."""
+        """Return the "epoch", the "position" in it and more, as JSON that is equal on all ranks.
+
+        Equal, since the state goes into the loop's record, of which a checkpoint has one copy.
+        """
 
     @abstractmethod
     def from_state(self, state: dict[str, Any]) -> None:
@@ -46,22 +51,34 @@ class BatchFeed(ABC):
 
     @abstractmethod
     def take(self) -> tuple[Any, bool | None]:
-        """Return the next batch, and whether it ends its epoch; None if unknown. Collective."""
+        """Return the next batch, and whether it ends its epoch; None if unknown. Collective.
+
+        A feed that cannot seek learns of the end only by fetching, which it leaves to `end_step`.
+        """
 
     @abstractmethod
     def ends_epoch(self) -> bool:
-        """Return whether the batch that was taken ends its epoch. Not collective."""
+        """Return whether the batch that was taken ends its epoch. Not collective.
+
+        The program may read `run.ends_epoch` on one rank alone, as for logging.
+        """
 
     @abstractmethod
     def end_step(self) -> bool:
-        """Return, after a batch's step, whether the epoch has ended. Collective."""
+        """Return, after a batch's step, whether the epoch has ended. Collective.
+
+        It runs before the step's checkpoint, which must know whether the next epoch has begun.
+        """
 
     @abstractmethod
     def close(self) -> None:
         """Drop the epoch's iterator. If the collector did, each worker would take 5 s to end."""
 
     def begin_epoch(self, epoch: int) -> None:
-        """Go to the start of an epoch, as a new feed would. Collective."""
+        """Go to the start of an epoch, as a new feed would. Collective.
+
+        A resume has a new feed here, so nothing of the epoch before may carry over.
+        """
         self.close()
         self.index = 0
         self.from_state(self.state() | {"epoch": epoch, "position": 0})
@@ -71,15 +88,21 @@ class BatchFeed(ABC):
         return []
 
     def whole_epoch(self) -> Iterable[tuple[Any, bool]]:
-        """Return this rank's batches of an evaluation, each with whether it counts."""
+        """Return this rank's batches of an evaluation, each with whether it counts.
+
+        A batch that does not count only keeps a rank in step with the others' collectives.
+        """
         return ((batch, True) for batch in self.loader)
 
     def check_resumable(self, is_tracked: bool) -> None:
-        """Warn of what training on this feed loses. `is_tracked`: whether its loader is."""
+        """Warn of what training on this feed loses. `is_tracked`: whether the loader is.
+
+        It is apart from the constructor, since an evaluation has no position to lose.
+        """
         return
 
     def plan(self) -> str:
-        """Return how the ranks share a step's samples."""
+        """Return how the ranks share a step's samples, for the line that a loop prints first."""
         if not self.batch:
             return "each rank takes its own batches"
         share, rest = divmod(self.batch, self.size)
@@ -87,6 +110,7 @@ class BatchFeed(ABC):
         return f"a global batch of {self.batch:,}, {share:,}{more} for each rank"
 
     def _no_batch_error(self) -> UsageError:
+        """Return the error for an empty epoch, as an iterator gives once it is used up."""
         return UsageError(
             "batches expected a batch on each rank, got none from this "
             f"{type(self.loader).__name__}; give data for at least one batch, and for several "
@@ -101,15 +125,20 @@ class SeekingFeed(BatchFeed):
 
     @abstractmethod
     def _rest_of_epoch(self) -> EpochBatches:
-        """Yield the remaining batches. The position moves past each before it is yielded."""
+        """Yield the remaining batches. The position moves past each before it is yielded.
+
+        A checkpoint comes while the generator is suspended, and must not repeat the step's batch.
+        """
 
     def take(self) -> tuple[Any, bool]:
         """Return the next batch, and whether it ends its epoch. Collective."""
+        # Made at the first batch, so that it begins at the position that `from_state` has set.
         self._batches = self._batches or self._rest_of_epoch()
         for batch, is_last in self._batches:
             self.index += 1
             if is_last:
                 self.index = 0
+                # The next call begins a new epoch, and this one's workers end at once.
                 self.close()
             return batch, is_last
         raise self._no_batch_error()
@@ -126,7 +155,11 @@ class SeekingFeed(BatchFeed):
 
 
 class LoaderFeed(SeekingFeed):
-    """An `hpcai.data.loader`, or an object that wraps the loader `inner`."""
+    """An `hpcai.data.loader`, or an object that wraps the loader `inner`.
+
+    The batches come through the wrapping object, such as a DataLoader, and the position from
+    `inner`.
+    """
 
     def __init__(self, loader: Any, job: Job, inner: Any):
         super().__init__(loader, job)
@@ -145,6 +178,7 @@ class LoaderFeed(SeekingFeed):
 
     def _rest_of_epoch(self) -> EpochBatches:
         inner = self._inner
+        # A stored position may lie just behind an epoch's last batch.
         if not inner.remaining():
             inner.set_epoch(inner.epoch + 1)
         with generators.branched(inner.epoch):  # a DataLoader draws a number whenever it starts
@@ -154,4 +188,5 @@ class LoaderFeed(SeekingFeed):
             yield batch, False
             batch = next(batches)
         inner.set_epoch(inner.epoch + 1)
+        # The position is already the next epoch's, for the checkpoint after this step.
         yield batch, True

@@ -4,6 +4,9 @@ A *wrapper* is an iterable that holds DataLoaders, and a *pass* is one iteration
 *parts* are the datasets and samplers that have `set_epoch`, PyTorch's generators, and the wrapper's
 integer attributes, such as Fabric's count of its passes. What the program gives to a part stays as
 it is. Only what a resume has started again is moved to where the checkpoint had it.
+
+Parts are restored by their state, and not seeded by the run. Seeds would replace the program's own,
+and separate two loaders that it has seeded alike. To *tell* a part is to call its `set_epoch`.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from typing import Any, cast
 from hpcai.run.tracked import arrays, generators
 
 MAX_DEPTH = 4
+"""Bounds the search for DataLoaders, since attributes may form cycles."""
 
 MAX_WRAPPED = 64
 """A longer list holds samples, not loaders."""
@@ -30,7 +34,7 @@ COUNTS_AGAIN_WARNING = (
 
 
 def is_data_loader(loader: Any) -> bool:
-    """Return whether this is one of PyTorch's DataLoaders."""
+    """Return whether this is one of PyTorch's DataLoaders, without importing PyTorch."""
     return arrays.is_subclass(type(loader), "torch.utils.data", "DataLoader")
 
 
@@ -41,26 +45,37 @@ def loaders_within(loader: Any, depth: int = MAX_DEPTH) -> list[Any]:
     members = _members(loader)
     if not depth or len(members) > MAX_WRAPPED:
         return []
+    # By id, since a wrapper may hold one DataLoader under several attributes.
     inner = {id(one): one for member in members for one in loaders_within(member, depth - 1)}
     return [loader, *inner.values()] if inner else []
 
 
 def _members(value: Any) -> Collection[Any]:
-    """Return what a plain container or another iterable holds, without running any of its code."""
+    """Return what a plain container or another iterable holds, without running any of its code.
+
+    Its code might read data or draw random numbers. Only iterables are entered, so that the search
+    does not spread through the whole program.
+    """
     if type(value) in (list, tuple, dict):
         return value.values() if type(value) is dict else value
     return attributes_of(value).values() if issubclass(type(value), Iterable) else ()
 
 
 def attributes_of(value: Any) -> dict[str, Any]:
-    """Return an object's own attributes, and none that it forwards."""
+    """Return an object's own attributes, and none that it forwards.
+
+    A wrapper may pass unknown names on to its DataLoader, whose parts would then count twice.
+    """
     with contextlib.suppress(AttributeError):
         return object.__getattribute__(value, "__dict__")
     return {}
 
 
 def set_epoch(loader: Any, epoch: int) -> None:
-    """Tell the epoch to a loader's dataset and samplers, if they take it."""
+    """Tell the epoch to a loader's dataset and samplers, if they take it.
+
+    Without that call a DistributedSampler repeats one order in every epoch.
+    """
     for part in epoch_takers(loader):
         part.set_epoch(epoch)
 
@@ -74,6 +89,7 @@ def epoch_takers(loader: Any) -> list[Any]:
 def samplers_of(loader: Any) -> list[Any]:
     """Return a loader's batch sampler and its sampler; either may be None."""
     batch_sampler = getattr(loader, "batch_sampler", None)
+    # A DataLoader that was given a batch sampler has a default `sampler`, which it never uses.
     sampler = getattr(loader if batch_sampler is None else batch_sampler, "sampler", None)
     return [batch_sampler, sampler]
 
@@ -89,6 +105,7 @@ def epoch_of(target: Any) -> int | None:
 
 def has_workers(data_loader: Any) -> bool:
     """Return whether a DataLoader's persistent workers have started."""
+    # PyTorch has no public way to ask. It keeps this iterator only for persistent workers.
     return getattr(data_loader, "_iterator", None) is not None
 
 
@@ -99,15 +116,19 @@ def start_workers(data_loaders: Iterable[Any], epoch: int) -> None:
     """
     for loader in data_loaders:
         if loader.persistent_workers and not has_workers(loader):
+            # Branched, so that each rank's workers get their own seeds, and not those of epoch 0.
             with generators.branched(epoch, others=[loader.generator]):
                 iter(loader)
 
 
+# Compared by identity, since parts are keys of dicts and two may have equal fields.
 @dataclass(eq=False)
 class LoaderPart:
-    """A part, whose value is a number or the state of a generator. This base is a stored one.
+    """A part, whose value is a number or the state of a generator.
 
     The fields are what a checkpoint holds. Version 0.7 reads them too, and refuses any other.
+
+    A part that is read from a checkpoint has this base class, since it has no object yet.
 
     Attributes:
         kind: the name of its class, and for a counter "[PLACE].DICT.NAME" after that.
@@ -116,7 +137,8 @@ class LoaderPart:
         start, end, now: its value at both ends of the latest pass, and at the checkpoint.
         is_set: whether the program has given it a value between two passes.
         has_moved: whether it has got one within a pass, or by a call of `set_epoch`.
-        is_left_alone: whether a resume has taken it that the program gave none before this pass.
+        is_left_alone: whether a resume has assumed that the program gave the part no value before
+            this pass, and so has continued from the checkpoint's value.
         first_number, number: what the wrapper first gave to `set_epoch`, ever and in a pass.
         calls, stride, is_counted: of version 0.7; see old_wrappers.py.
     """
@@ -137,7 +159,7 @@ class LoaderPart:
     is_counted: bool = False
 
     target = cast(Any, None)
-    """Returns its object; None if the program has dropped that."""
+    """Returns the part's object, or None if it is freed. No field, so checkpoints omit it."""
 
     is_called = False
     """Whether others have called its `set_epoch` since a pass began or ended."""
@@ -149,12 +171,20 @@ class LoaderPart:
         """Give it a value."""
 
     def restore(self, value: Any) -> None:
-        """Give it a value that it has had, if that is known."""
+        """Give the part a value that it has had, if that is known.
+
+        An equal value is not written, since `set_epoch` may have side effects, such as seeding.
+        """
         if value not in (None, self.read()):
             self.write(value)
 
     def begin(self, is_resumed: bool) -> None:
-        """Choose its value for a new pass. `is_resumed`: whether the last was before a restart."""
+        """Choose its value for a new pass. `is_resumed`: whether the last was before a restart.
+
+        After a restart a new object has its first value again, and gets the checkpoint's instead.
+        But a value that the program has chosen must stay, so the history decides which case this
+        is.
+        """
         value = self.read()
         if not self.feed:
             self.first = self.end = self.now = value
@@ -169,20 +199,28 @@ class LoaderPart:
             self.is_set |= self.is_called or self.start != self.end
 
     def repeat(self) -> None:
-        """Choose its value for the checkpoint's pass: the same, unless the program has another."""
+        """Choose the value for a replay: the stored one, unless the program has set another.
+
+        A changed setting, such as the number of ranks, must not be undone. A generator is always
+        restored, since the pass must draw the same shuffle.
+        """
         is_known = self._is_fresh() or self.read() in (self.start, self.now)
         if not (self.feed and (is_known or isinstance(self, GeneratorPart))):
             self.begin(is_resumed=False)
+            # So the end of the replay does not put the checkpoint's value back either.
             self.now = None
 
     def finish(self) -> None:
-        """Note its value at the end of a pass."""
+        """Note the value at the end of a pass. A change before the next pass is the program's."""
         self.end = self.now = self.read()
         self.has_moved |= self.is_called or self.end != self.start
         self.is_called = False
 
     def _is_fresh(self) -> bool:
-        """Return whether it has the value of a new object, which the program has not chosen."""
+        """Return whether it has the value of a new object, which the program has not chosen.
+
+        A call of `set_epoch` is a choice even if it gives that same value.
+        """
         value = self.read()
         is_default = isinstance(self, EpochPart) and not value
         return not self.is_called and (value == self.first or is_default)
@@ -192,16 +230,20 @@ class GeneratorPart(LoaderPart):
     """A `torch.Generator` of a wrapper, a DataLoader or a sampler."""
 
     def read(self) -> bytes:
-        """Return its state."""
+        """Return the generator's state as bytes, which `==` can compare, unlike a tensor."""
         return self.target().get_state().numpy().tobytes()
 
     def write(self, value: bytes) -> None:
-        """Set its state."""
+        """Set the generator's state. `new_tensor` avoids an import of PyTorch."""
         self.target().set_state(self.target().get_state().new_tensor([*value]))
 
 
 class CounterPart(LoaderPart):
-    """An integer or an `itertools.count` that is a wrapper's attribute, or an item of its dict."""
+    """An integer or an `itertools.count` that is a wrapper's attribute, or an item of its dict.
+
+    Wrappers such as Fabric's pass a count of their passes to `set_epoch`, and a restart would begin
+    that count at 0 again. Which integer it is cannot be known, so all are parts.
+    """
 
     def read(self) -> int | None:
         """Return the number; None until the wrapper has made the attribute."""
@@ -216,12 +258,16 @@ class CounterPart(LoaderPart):
             members[name] = type(present)(value)
 
     def _place(self) -> tuple[dict[str, Any], str]:
+        """Return the dict and the key that `kind` names. The wrapper may have replaced the dict."""
         _, holder, name = self.kind.split(".", 2)
         return namespaces_of(self.target()).get(holder, {}), name
 
 
 def namespaces_of(wrapper: Any) -> dict[str, dict[Any, Any]]:
-    """Return a wrapper's attributes under "", and each small dict among them under its name."""
+    """Return a wrapper's attributes under "", and each small dict among them under its name.
+
+    These are the places where a wrapper may keep a counter. A large dict holds data.
+    """
     attributes = attributes_of(wrapper)
     dicts = {name: value for name, value in attributes.items() if type(value) is dict}
     return {"": attributes} | {name: one for name, one in dicts.items() if len(one) <= MAX_WRAPPED}
@@ -230,6 +276,7 @@ def namespaces_of(wrapper: Any) -> dict[str, dict[Any, Any]]:
 def count_of(value: Any) -> int | None:
     """Return an integer itself, and the next number of an `itertools.count`; else None."""
     if type(value) is itertools.count:
+        # Only `repr` shows the number without advancing it. A count with a step is left out.
         digits = repr(value)[len("count(") : -1]
         return int(digits) if digits.isdecimal() else None
     return value if type(value) is int else None
@@ -241,16 +288,20 @@ class EpochPart(LoaderPart):
     given: int | None = None
 
     def read(self) -> int | None:
-        """Return its epoch."""
+        """Return the epoch. The attribute goes first, since the program may assign it directly."""
         epoch = epoch_of(self.target())
         return self.given if epoch is None else epoch
 
     def write(self, value: int) -> None:
-        """Call `set_epoch`."""
+        """Call `set_epoch`, which may do more than set an attribute, such as seed a generator."""
         self.target().set_epoch(value)
 
     @property
     def is_untold(self) -> bool:
-        """Whether it has got no epoch from the program, from the wrapper or by itself."""
+        """Whether the part has got no epoch from the program, from the wrapper or by itself.
+
+        Only then may the run give its own. A first value of None, -1 or 0 is a default; a higher
+        one is the program's choice.
+        """
         is_told = self.is_set or self.has_moved or self.number is not None
         return not is_told and (self.first or 0) <= 0

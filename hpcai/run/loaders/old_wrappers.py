@@ -8,6 +8,9 @@ A stored epoch ends in the order in which it began:
 
 So in this one pass a call of the wrapper's is followed by another, with the number that is due.
 The counters that have grown are then moved on by the passes that they have missed.
+
+The order must stay, since the rest of another order would repeat some samples and miss others. A
+*round* is one iteration over a DataLoader within a pass. loader_parts.py has the other terms.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ _OLD_SHUFFLE_WARNING = (
 
 
 class OldPass:
-    """What such a pass needs beside the usual. `has_batch`: whether it has yielded one."""
+    """The corrections to that first pass. `has_batch`: whether the pass has yielded a batch."""
 
     has_batch = False
 
@@ -49,6 +52,7 @@ class OldPass:
         self._epoch = epoch
         self._is_replay = is_replay
         self._warn = warn
+        # Only an epoch that the old release has begun needs its calls. A new one is a plain pass.
         self._told = {"0.5": within[:1], "0.6": within}.get(rule, []) if is_replay else []
         self._samplers = [sampler for one in within[1:] for sampler in samplers_of(one)]
         self._rounds: dict[EpochPart, dict[int | None, int]] = {}  # each number's place in order
@@ -57,37 +61,51 @@ class OldPass:
             set_epoch(one, epoch)
 
     def warn_of_shuffle(self, parts: list[Any]) -> None:
-        """Warn unless the program has given an epoch, from which the order of 0.5 follows."""
+        """Warn unless the program has given an epoch, from which the order of 0.5 follows.
+
+        A sampler with a `generator` shuffles by a state that 0.5 did not store.
+        """
         has_epoch = any(part.start for part in parts if isinstance(part, EpochPart))
         if not has_epoch or any(hasattr(sampler, "generator") for sampler in self._samplers):
             self._warn(_OLD_SHUFFLE_WARNING)
 
     def follow(self, part: EpochPart, number: int) -> int:
-        """Follow the wrapper's call with the one that is due, and return its true count."""
+        """Follow the wrapper's `set_epoch(number)` with the call that the stored epoch had.
+
+        Returns: the number that the wrapper would have given without the restart.
+        """
         due = number + self._lost.setdefault(part, self._lost_by(part, number))
         # Under 0.6, a sampler's first round had the run's epoch also without a call.
         rounds = self._rounds.setdefault(part, {None: 0} if self.has_batch else {})
         place = rounds.setdefault(number, len(rounds))
         part.calls = max(part.calls, len(rounds))  # in a checkpoint, it marks the pass as old
         if self._rule == "0.6" and self._is_replay and id(part.target()) in map(id, self._samplers):
+            # The very formula of 0.6, on which the stored epoch's order depends.
             part.restore((self._epoch + PASS_STRIDE * place) % 2**31)
         else:
             part.restore(due)
         return due
 
     def _lost_by(self, part: EpochPart, number: int) -> int:
+        """Return how far the wrapper's count has fallen behind by starting again at the restart."""
+        # No number was stored. Under 0.6, a count that begins at 0 has missed the run's epochs.
         if part.number is None:
             return self._epoch if self._rule == "0.6" and not number else 0
         if number > part.first_number:  # the count has not started again
             return 0
         if self._is_replay:
+            # A replay must get the stored number itself; a new pass, below, the one after it.
             return part.number - number
         if part.is_counted and part.stride != 0:
             return max(0, part.number + (part.stride or part.calls) - number)
         return 0
 
     def end(self, parts: list[Any], missed_passes: int) -> None:
-        """Move the counters on, and put back the epochs that the older rule has replaced."""
+        """Move the counters on, and put back the epochs that the older rule has replaced.
+
+        After that the wrapper gives the right numbers by itself, and later passes need no
+        correction.
+        """
         calls = max((part.calls for part, lost in self._lost.items() if lost), default=0)
         is_lost = calls > 0
         for part in parts:
@@ -100,5 +118,6 @@ class OldPass:
                     is_lost = False
             elif self._told and part not in self._lost and part.read() == self._epoch:
                 part.restore(part.start)
+        # No counter was found among the attributes, so the next pass will be behind again.
         if is_lost:
             self._warn(COUNTS_AGAIN_WARNING)

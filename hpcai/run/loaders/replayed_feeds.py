@@ -3,6 +3,8 @@
 That is a *replay*. A batch is fetched after the step before it, as in a plain loop. So only then is
 it known whether that step was the epoch's last. A program that asks `run.ends_epoch` needs to know
 earlier, and for it the feed *looks ahead*: it fetches the next batch, and keeps the present one.
+
+Fetching early is not the default, since a generator may reuse its buffer or depend on the model.
 """
 
 from __future__ import annotations
@@ -27,13 +29,15 @@ from hpcai.run.loaders.loader_parts import (
 )
 from hpcai.run.tracked import generators
 
-END = object()
-_UNREAD = object()
+# Not None, which a loader may yield as a batch.
+END = object()  # the iterator has no more batches
+_UNREAD = object()  # the next batch has not been fetched
 
 MAX_FEEDS = 16
 """The latest loops whose epochs are remembered. A program may have a loop for each of its files."""
 
 COMPARED_EPOCHS = 8
+"""A loader that starts again repeats its first epochs, so later ones need no digest."""
 
 _OVERWRITTEN_WARNING = (
     "The loader yields the same {} again and again, and run.ends_epoch makes it read one batch "
@@ -81,6 +85,7 @@ class Replays:
         finished = self.first_batches.values() if saved is None and not self._has_begun else ()
         is_shared = any(one[0] == digest != one[-1] for one in finished)
         self._has_begun = True
+        # A digest that came several times is that of a loader which repeats itself anyway.
         if saved and saved.count(digest) == 1:
             self._restarted_feed = feed
         digests = [*self.first_batches.pop(feed, ()), digest][:COMPARED_EPOCHS]
@@ -111,16 +116,19 @@ class ReplayFeed(BatchFeed):
         self._length = 0
         with contextlib.suppress(Exception):  # an iterable needs no length
             self._length = len(loader)
+        # The shortest loader ends the epoch, since a step needs all ranks.
         self.steps = job.comm.allreduce(self._length, "min")
         self._seed = 0
         self._shuffling = []  # the samplers' own generators
         if is_data_loader(loader):
             self.batch = self.size * (loader.batch_size or 0)
         for inner in self._data_loaders:
+            # The initial seed is the same after a restart; the generator's state is not.
             self._seed = generators.global_ones()["torch"].initial_seed()
             own: Any = getattr(inner.sampler, "generator", None)
             if hasattr(own, "initial_seed") and not reason:
                 self._shuffling.append(own)
+        # What the order depends on. The seed is rank 0's, since `state` must be equal on all ranks.
         self._setup = [self.size, job.comm.broadcast_object(str(self._seed))]
         self._first_digest = ""
         self._iterator: Iterator[Any] | None = None
@@ -134,11 +142,13 @@ class ReplayFeed(BatchFeed):
         """Refuse a tracked loader, and say why the ranks do not divide this one."""
         name = type(self.loader).__name__
         is_list = isinstance(self.loader, Sequence)
+        # The tracked state would restore a position, and the replay would then skip batches again.
         if is_tracked and not is_list:
             raise UsageError(
                 f"batches expected a {name} that is not tracked, since it keeps the position "
                 "itself; leave it out of track, or take its batches within run.steps"
             )
+        # A list on one rank loses nothing: there is nobody to divide it among, and no cost to skip.
         if self._reason and (self.size > 1 or not is_list):
             self._warn(
                 f"run.batches() cannot shard this {name}, {self._reason}. Each rank trains on "
@@ -165,6 +175,7 @@ class ReplayFeed(BatchFeed):
     def from_state(self, state: dict[str, Any]) -> None:
         """Skip the batches that were taken, while the generators are as the program seeded them."""
         position = state["position"]
+        # Older checkpoints have no setup, and get no warning.
         has_setup = self._has_setup(state.get("setup", self._setup))
         if position and not has_setup:
             self._warn(
@@ -174,6 +185,7 @@ class ReplayFeed(BatchFeed):
                 "before."
             )
         self._move_to(state["epoch"], position)
+        # With another setup the batches are bound to differ, which the warning above has said.
         if position and has_setup:
             saved = [*self._replays.saved_digests]
             is_comparable = saved[:1] == [f"{self._key} {state['epoch']} {position}"]
@@ -189,21 +201,25 @@ class ReplayFeed(BatchFeed):
         self.index += 1
         self._present = self._next
         self._next = _UNREAD
+        # Some rank asks for `ends_epoch`, and the right answer needs a vote of all.
         if self._replays.looks_ahead:
             self._is_last = self._vote(self._look_ahead())
         return self._present, self._is_last
 
     def ends_epoch(self) -> bool:
         """Answer without a vote, by this rank's batches and the lengths of the others'."""
+        # Only this rank may be asking, so it cannot vote here. The next vote tells the others.
         self._was_asked = self.size > 1
         return self._look_ahead() or self.index == self.steps < self._length
 
     def end_step(self) -> bool:
         """Fetch the next batch, unless a look ahead has. Collective."""
+        # Dropped first, so that the feed does not keep a batch in memory while it loads the next.
         self._present = None
         if self._next is _UNREAD:
             self._next = next(self._iterator, END)  # type: ignore[arg-type]
         elif self._held_back:
+            # The step is over, so reused buffers get the next batch's values back.
             batch_contents.exchange(self._held_back)
             self._held_back = []
         is_last = self._vote(self._next is END) if self._is_last is None else self._is_last
@@ -220,9 +236,12 @@ class ReplayFeed(BatchFeed):
         self._held_back = []
 
     def _begin_pass(self) -> None:
+        """Start the epoch's iterator, and fetch the first batch. Collective."""
         self._next, self._iterator = self._start_epoch()
+        # All ranks raise, or those with a batch would wait in their step.
         if votes.any_true(self._comm, self._next is END):
             raise self._no_batch_error()
+        # The digests only serve a resume.
         if self._is_saved:
             digest = self._first_digest = batch_contents.digest_of(self._next)
             may_restart = not (self._is_replay or self._follows_epoch())
@@ -230,7 +249,10 @@ class ReplayFeed(BatchFeed):
                 self._warn(_EPOCH_AGAIN_WARNING)
 
     def _follows_epoch(self) -> bool:
-        """Return whether the run or the program gives this pass its order, and not the loader."""
+        """Return whether the run or the program gives this pass its order, and not the loader.
+
+        Such an order cannot start again by a restart, so an equal first batch needs no warning.
+        """
         is_told = self._data_loaders or epoch_takers(self.loader)
         return bool(is_told) or isinstance(self.loader, Sequence)
 
@@ -241,6 +263,7 @@ class ReplayFeed(BatchFeed):
             contents = [] if is_safe else batch_contents.contents_of(self._present)
             self._next = next(self._iterator, END)
             self._held_back = batch_contents.exchange(contents)
+            # An object of an unknown class was not copied, so its reuse can only be warned of.
             is_reused = self._next is self._present and hasattr(self._next, "__dict__")
             if is_reused and not (contents or is_safe):
                 self._warn(_OVERWRITTEN_WARNING.format(type(self._next).__name__))
@@ -266,9 +289,11 @@ class ReplayFeed(BatchFeed):
         return ended > 0
 
     def _has_setup(self, setup: list[Any]) -> bool:
+        """Return whether the ranks and the seed are the checkpoint's. WrapperFeed compares less."""
         return setup == self._setup
 
     def _move_to(self, epoch: int, position: int) -> None:
+        """Go to an epoch, and read and drop its first `position` batches. Collective."""
         if epoch > self._epoch:
             start_workers(self._data_loaders, epoch)
         self._epoch = epoch
@@ -276,6 +301,7 @@ class ReplayFeed(BatchFeed):
             self._is_replay = True
             self._begin_pass()
             self._is_replay = False
+        # The epoch may end before the position, if the data or the ranks have changed.
         while self._epoch == epoch and self.index < position:
             self.index += 1
             self._next = _UNREAD
@@ -286,10 +312,15 @@ class ReplayFeed(BatchFeed):
         set_epoch(self.loader, self._epoch)
         with self._seeding():
             batches = iter(self.loader)
+            # Still under the seed, since a sampler draws its shuffle only at the first batch.
             return next(batches, END), batches
 
     def _seeding(self) -> contextlib.AbstractContextManager[Any]:
-        """Return the context in which DataLoaders draw this epoch's order."""
+        """Return the context in which DataLoaders draw this epoch's order.
+
+        The seed follows from the epoch alone, so a replay draws the same order whatever the steps
+        have drawn. Other iterables see the program's generators, as in a plain loop.
+        """
         if not self._data_loaders:
             return contextlib.nullcontext()
         seeds = [self._seed, *(generator.initial_seed() for generator in self._shuffling)]
@@ -300,6 +331,7 @@ def _overwrites_no_batch(loader: Any) -> bool:
     """Return whether a look ahead needs no copy, which for images would slow down a GPU's step."""
     if type(loader) in (list, tuple, range):
         return True
+    # Only PyTorch's own class is known; a subclass may do anything.
     if type(loader).__module__ != "torch.utils.data.dataloader":
         return False
     # Workers read ahead in a plain loop too, and PyTorch's own collation stacks into new tensors.
@@ -308,10 +340,15 @@ def _overwrites_no_batch(loader: Any) -> bool:
 
 
 class PreparedFeed(ReplayFeed):
-    """A loader that accelerate has divided. It reads ahead itself, and its steps see its flags."""
+    """A loader that accelerate has divided. It reads ahead itself, and its steps see its flags.
+
+    The feed must not look ahead too: `end_of_dataloader` would be set one step early, and
+    accelerate's gradient accumulation reads that flag.
+    """
 
     def __init__(self, loader: Any, job: Job, start: tuple[int, int], replays: Replays):
         super().__init__(loader, job, start, replays, "")
+        # accelerate keeps this generator equal on all ranks, and shuffles with it.
         shuffling = getattr(loader, "synchronized_generator", None)
         self._shuffling = [] if shuffling is None else [shuffling]
         if loader.batch_sampler is not None:
@@ -325,6 +362,7 @@ class PreparedFeed(ReplayFeed):
 
     @advisory()
     def _warn_within_accumulation(self) -> None:
+        """Warn of a resume within an accumulation: no checkpoint has `accelerator.step`."""
         if self.index % self.loader.gradient_state.num_steps:
             self._warn(
                 "The run resumes in the middle of a gradient accumulation, but "
@@ -336,12 +374,15 @@ class PreparedFeed(ReplayFeed):
         """Also tell accelerate if another rank's last batch has ended its loop."""
         is_last = super().end_step()
         if is_last and self.loader.gradient_state.active_dataloader is self.loader:
+            # This rank's iterator was dropped before its end, where it would have called this.
             self.loader.end()
         return is_last
 
     def _look_ahead(self) -> bool:
+        """Read accelerate's flag, which its own read-ahead has set, and fetch nothing."""
         return self.loader.end_of_dataloader
 
     def _start_epoch(self) -> tuple[Any, Iterator[Any]]:
+        """Tell the loader itself too, or it would give its sampler its own count, from 0."""
         self.loader.set_epoch(self._epoch)
         return super()._start_epoch()

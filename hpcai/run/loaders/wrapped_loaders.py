@@ -2,6 +2,10 @@
 
 A pass over a wrapper is that of a plain loop: the program's calls and seeds arrive unchanged. The
 checkpoint has what the pass began with, so that a resume can repeat it.
+
+Seeds of the run's would be simpler, but would replace the program's own: a curriculum would begin
+again, and two loaders with equal generators would lose their pairs. A *replay* reads the finished
+batches of the checkpoint's pass again.
 """
 
 from __future__ import annotations
@@ -78,8 +82,8 @@ class WrapperHistory(Replays):
     """What the feeds of a run share, with the latest pass of each wrapper. Nothing is collective.
 
     Attributes:
-        stored_rule: that of the release which began the checkpoint's epoch.
-        rule: that by which the open pass is made, and by which a resume must finish it.
+        stored_rule: the rule of the release that began the checkpoint's epoch (old_wrappers.py).
+        rule: the rule by which the open pass is made, and by which a resume must finish it.
         records, saved: by feed, the latest pass of this start and of the checkpoint.
         open: the feed whose pass has begun and not ended.
     """
@@ -103,10 +107,15 @@ class WrapperHistory(Replays):
             if not has_same_ranks:  # another rank's generators would repeat its numbers
                 record.streams = {}
                 record.parts = [part for part in record.parts if type(part.start) is not bytes]
+            # `watch_saved` finds the classes by these names, before the run sees their objects.
             self._unwatched_names |= {part.kind for part in record.parts}
 
     def watch_saved(self) -> None:
-        """Observe the checkpoint's parts, from where the first start had seen them: its loops."""
+        """Observe `set_epoch` in the classes of the checkpoint's parts, from the first loop on.
+
+        The program calls it before it passes the loader. The first start saw no call before its
+        first loop either, and both starts must judge alike.
+        """
         if self._unwatched_names:
             epoch_calls.watch_named(self._unwatched_names, self.after_call, object)
             self._unwatched_names = set()
@@ -114,9 +123,11 @@ class WrapperHistory(Replays):
     def state(self) -> dict[str, Any]:
         """Return what this rank's part of a checkpoint holds."""
         if self.open:
+            # The wrapper may have made a counter since its pass began.
             self.open.find_parts()
         for part in self.live_parts():
             part.now = part.read()
+        # Saved passes that this start has not reached stay, for a resume after the next preemption.
         records = [*self.saved.items(), *self.records.items()][-MAX_FEEDS:]
         return {feed: dataclasses.asdict(record) for feed, record in records}
 
@@ -124,6 +135,7 @@ class WrapperHistory(Replays):
         """Return the part for an object or its counter. Loops that share the object share it."""
         kind = kind or type(target).__name__
         part = self._parts.get((id(target), kind))
+        # A new object may have the id of one that was freed.
         if part is None or part.target() is not target:
             part = self._parts[id(target), kind] = cls(kind)
             part.target = lambda: target
@@ -139,8 +151,13 @@ class WrapperHistory(Replays):
         return [part for part in [*self._parts.values()] if part.feed and isinstance(part, cls)]
 
     def after_call(self, target: Any, epoch: Any) -> None:
-        """Note a call of `set_epoch`."""
+        """Note a call of `set_epoch`.
+
+        The run's own calls do not count, or it would take them for the program's and stop making
+        them.
+        """
         part = self.part_of(EpochPart, target)
+        # For an object that has no attribute which shows its epoch.
         part.given = int(epoch) if isinstance(epoch, Integral) else None
         if not self._is_calling:
             if self.open and part in self.open.record.parts and part.given is not None:
@@ -158,7 +175,10 @@ class WrapperHistory(Replays):
 
     @contextlib.contextmanager
     def evaluating(self) -> Iterator[None]:
-        """Enclose an evaluation, whose calls for a shared dataset are not the program's."""
+        """Enclose an evaluation, whose calls for a shared dataset are not the program's.
+
+        The epochs are put back, since training may be in the middle of a pass over that dataset.
+        """
         epochs = {part: part.read() for part in self.live_parts(EpochPart)}
         with self.calling():
             yield
@@ -166,7 +186,10 @@ class WrapperHistory(Replays):
                 part.restore(epoch)
 
     def end_pass(self) -> None:
-        """End the pass that is open, if there is one."""
+        """End the pass that is open, if there is one.
+
+        An older release's rule holds for one pass only.
+        """
         feed, self.open = self.open, None
         self.rule = RULE
         if feed:
@@ -177,6 +200,7 @@ class WrapperHistory(Replays):
         """Take back the run's epochs, which a later Run would take for the program's."""
         epoch_calls.unwatch(self.after_call)
         for part in self.live_parts(EpochPart):
+            # Only if the value is still the one that the run gave.
             if part.is_untold and part.start and not part.is_called and part.read() == part.end:
                 part.write(0)
         self._parts = {}
@@ -191,22 +215,26 @@ class WrapperFeed(ReplayFeed):
     _skipped_epochs = 0  # those of its loop that an earlier start has made
 
     def close(self) -> None:
-        """Also end the pass."""
+        """Also end the pass, so that later calls of `set_epoch` count as the program's."""
         super().close()
         if self._replays.open is self:
             self._replays.end_pass()
 
     def _has_setup(self, setup: list[Any]) -> bool:
-        """Only the order of 0.6 follows PyTorch's seed."""
+        """Stored generator states give the order. Only that of 0.6 follows PyTorch's seed."""
         return setup == self._setup if self._replays.stored_rule == "0.6" else setup[0] == self.size
 
     def _follows_epoch(self) -> bool:
+        """Return whether the program or the run gives a part its epoch, which no restart resets."""
         takers = (part for part in self.record.parts if isinstance(part, EpochPart))
         # A sampler that counts by itself seems untold until its first pass ends.
         return any(x.is_set or (x.is_untold and x.read() == x.start) for x in takers)
 
     def _move_to(self, epoch: int, position: int) -> None:
-        """After a replay, the generators and the counters are as the checkpoint has them."""
+        """After a replay, the generators and the counters are as the checkpoint has them.
+
+        The replay leaves out the steps, which draw numbers too, so its own final states are wrong.
+        """
         self._skipped_epochs = epoch - self._epoch
         self._epoch = epoch
         if not position:
@@ -220,8 +248,13 @@ class WrapperFeed(ReplayFeed):
                     part.restore(part.now)
 
     def _start_epoch(self) -> tuple[Any, Iterator[Any]]:
+        """Begin a pass with the values that it would have without a restart.
+
+        The global generators are set or noted last, since `set_epoch` may draw from them.
+        """
         history = self._replays
         history.end_pass()
+        # Called to forget the parts of freed objects.
         history.live_parts()
         if self._key in history.records:  # this start has made the epochs before
             self._skipped_epochs = 0
@@ -245,6 +278,7 @@ class WrapperFeed(ReplayFeed):
         try:
             return self._first_batch()
         except (AttributeError, TypeError):
+            # Only a restored counter can have made the wrapper skip its set-up.
             if not self._is_resumed:
                 raise
         self._make_up_for_set_up()
@@ -266,6 +300,7 @@ class WrapperFeed(ReplayFeed):
         generators.set_global_states(self.record.streams)
 
     def _first_batch(self) -> tuple[Any, Iterator[Any]]:
+        """Return the first batch and the iterator. Only an epoch of 0.6 gets the run's seed."""
         with self._seeding() if self._replays.rule == "0.6" else contextlib.nullcontext():
             batches = iter(self.loader)
             first = next(batches, END)
@@ -274,7 +309,11 @@ class WrapperFeed(ReplayFeed):
         return first, batches
 
     def _start_workers(self) -> None:
-        """Start the persistent workers that an undisturbed run would have at this point."""
+        """Start the persistent workers that an undisturbed run would have at this point.
+
+        Their first start draws a seed. If this pass did that in place of an earlier one, its
+        shuffle would change.
+        """
         data_loaders = [*filter(is_data_loader, self._within)]
         if self._skipped_epochs:
             is_known = self._is_resumed and self._is_replay
@@ -283,7 +322,11 @@ class WrapperFeed(ReplayFeed):
         self.record.has_workers = [*map(has_workers, data_loaders)]
 
     def _begin_old_pass(self) -> None:
-        """If the checkpoint is an older release's. Of this one's, no part has `calls`."""
+        """Correct this pass if the checkpoint is an older release's.
+
+        0.7 stored the same name of the rule as this release, and is known by `calls`, which this
+        release leaves at 0 outside such a pass.
+        """
         rule = self._replays.stored_rule
         if rule != RULE or any(part.calls for part in self.record.parts):
             self._old = OldPass(self._within, rule, self._epoch, self._is_replay, self._warn)
@@ -311,10 +354,12 @@ class WrapperFeed(ReplayFeed):
                 for name, value in members.items()
                 if isinstance(name, str) and count_of(value) is not None
             ]
+            # A restarted wrapper may not have made a stored counter yet.
             kinds += [part.kind for part in former if part.kind.startswith(prefix)]
             parts += [part_of(CounterPart, wrapper, kind) for kind in kinds]
         self.record.parts = [*dict.fromkeys(parts)]
         for part in self.record.parts:
+            # Objects of two starts can only be matched by their kind and their order.
             same = next((one for one in former if one.kind == part.kind), part)
             former = [one for one in former if one is not same]
             if not part.feed:
@@ -322,12 +367,15 @@ class WrapperFeed(ReplayFeed):
         return self.record.parts
 
     def _choose_values(self) -> None:
+        """Decide each part's value for this pass. `_give_values` then writes them."""
         for part in self.find_parts():
             was_continued = part.is_left_alone and part.start != part.first
             if self._is_replay:
                 part.repeat()
             else:
                 part.begin(self._is_resumed)
+            # The program resets this part in each epoch, so the resume was wrong to continue it.
+            # That shows only now, one pass later.
             if was_continued and part.is_set and part.start == part.first and not part.is_called:
                 self._warn(_BEGINS_AGAIN_WARNING.format(part.kind))
             part.feed = self._key
@@ -351,14 +399,20 @@ class WrapperFeed(ReplayFeed):
             part.start = part.read()
 
     def _takes_epoch(self, part: EpochPart) -> bool:
-        """Return whether a part gets the run's epoch, which no call is known to have given it."""
+        """Return whether the run gives its epoch to a part that nobody is known to have told.
+
+        Without a call, a sampler repeats one order. But the run must not overwrite a number that
+        the program has given unseen.
+        """
         target = part.target()
         if id(target) in map(id, epoch_takers(self.loader)):
             return True  # a wrapper's own dataset and samplers are told as a DataLoader's are
+        # A replay has the stored epoch already.
         if self._is_replay:
             return False
         if part.start or getattr(target, "epoch", 0) is None:  # -1, None or the run's last epoch
             return True
+        # In epoch 0 there is nothing to give, and the class's calls have not been watched yet.
         if not self._epoch:
             return False
         # An unseen set_epoch(0) is no loss to a sampler that only shuffles.
@@ -377,8 +431,10 @@ class WrapperFeed(ReplayFeed):
         if self._old:
             with self._replays.calling():
                 due = self._old.follow(part, number)
+        # Only the first call of a pass is compared and stored.
         if part.is_called:
             return
+        # A wrapper that always gives the same number has no count. After one epoch that is unknown.
         may_be_count = part.number != part.first_number or self._epoch == 1
         is_first_again = self._is_resumed and may_be_count and due == part.first_number
         is_behind = part.is_counted and due <= part.number  # a count of 0.7 that was not moved on
@@ -396,6 +452,7 @@ class WrapperFeed(ReplayFeed):
         for part in parts:
             part.finish()
             part.feed = self._key
+        # Only a replay of this pass needs them, so a checkpoint between passes leaves them out.
         self.record.streams = {}
         self._old = None
         self._within = []

@@ -1,7 +1,10 @@
 """The one look at a program's frames on which a resume depends.
 
-It only serves programs that were written before `Run.epochs`, and that leave out finished epochs
-and batches themselves, or pass an early stop. Teach it nothing more.
+`range(epochs)` and `range(first, epochs)` make the same calls of `Run` after a restart, so only the
+program's own variables tell which iteration a call belongs to.
+
+This module only serves programs that were written before `Run.epochs`, and that leave out finished
+epochs and batches themselves, or pass an early stop. Teach it nothing more.
 docs/reference/run-guesses.md describes the rule.
 """
 
@@ -25,7 +28,7 @@ import numpy as np
 from hpcai.run.tracked.arrays import is_subclass
 
 CallStack = dict[tuple[int, CodeType], int]
-"""The present line of each frame, by its id and its code."""
+"""The present line of each frame, by the frame's id and code. The frame would keep locals alive."""
 
 
 class LoopSite(NamedTuple):
@@ -36,7 +39,7 @@ class LoopSite(NamedTuple):
             operations, which comments, names and the values of constants leave unchanged.
         former_place: the same, as the checkpoints of version 0.3 have it.
         outer: the integer variables of the `for` statements around it, such as the epoch.
-        labels: those that are numpy's integers, words or paths. A path has a slash.
+        labels: the `for` variables that are numpy's integers, words or paths. A path has a slash.
         sliced_epochs: the lengths of the shuffled DataLoaders of a function that uses `islice`.
     """
 
@@ -48,18 +51,24 @@ class LoopSite(NamedTuple):
 
 
 def stack_of(caller: FrameType) -> CallStack:
-    """Return where a frame and its callers are."""
+    """Return where a frame and its callers are, so that `of_loop` can stop at `with Run`."""
     return {(id(frame), frame.f_code): line for frame, line in traceback.walk_stack(caller)}
 
 
 def of_loop(caller: FrameType, entered: CallStack) -> LoopSite:
-    """Return the site of the loop that a frame calls. `entered` is the stack of `with Run`."""
+    """Return the site of the loop that a frame calls. `entered` is the stack of `with Run`.
+
+    The place includes the callers, since one helper function may run the loops of several phases.
+    Frames and `for` statements outside `with Run` are left out: they do not change within a run.
+    """
     place = ""
     former_checksum = 0
     former_lines = []
     values: list[Any] = []
     for frame, line in traceback.walk_stack(caller):
         code = frame.f_code
+        # Every second byte is an opcode. Without arguments and line numbers, the place survives new
+        # comments and renamed variables.
         place = f"{zlib.crc32(code.co_code[::2])}@{frame.f_lasti}/{place}"
         former_checksum = zlib.crc32(code.co_code + code.co_linetable, former_checksum)
         former_lines.append(line - code.co_firstlineno)
@@ -70,14 +79,20 @@ def of_loop(caller: FrameType, entered: CallStack) -> LoopSite:
             break
     outer = [value for value in values if type(value) is int]
     labels = [str(value) for value in values if isinstance(value, str | np.integer)]
+    # "./" gives a bare `Path` the slash by which a record tells paths from words.
     labels += [os.path.join(".", value) for value in values if isinstance(value, PurePath)]
+    # A program that skips finished batches by `islice` needs the same shuffle after a resume.
     variables = variables_of(caller) if "islice" in caller.f_code.co_names else {}
     sliced_epochs = [len(value) for value in variables.values() if _is_shuffled(value)]
     return LoopSite(place, f"{former_checksum}@{former_lines}/", outer, labels, sliced_epochs)
 
 
 def variables_of(frame: FrameType) -> dict[str, Any]:
-    """Return a frame's variables, without keeping their present values alive."""
+    """Return a frame's variables, without keeping their present values alive.
+
+    Reading `f_locals` leaves a snapshot in the frame. That would hold an old copy of the weights
+    after the loop has assigned new ones.
+    """
     snapshot = frame.f_locals
     variables = dict(snapshot)
     # Before Python 3.13 a function keeps this dict. A fourth reference is the program's `locals()`.
@@ -87,9 +102,15 @@ def variables_of(frame: FrameType) -> dict[str, Any]:
     return variables
 
 
+# Cached, since an outer loop asks in every iteration, and each answer disassembles a function.
 @functools.lru_cache(64)
 def _for_variables(code: CodeType, first_line: int, offset: int, line: int) -> list[str]:
-    """Return the first variable of each `for` from `first_line` on that is around a call."""
+    """Return the first variable of each `for` from `first_line` on that is around a call.
+
+    It reads bytecode, since a program may have no source file. A target that is no plain variable,
+    as in `for self.epoch in`, yields no value.
+    """
+    # These may stand between FOR_ITER and the store, as in `for epoch, x in zip(...)`.
     skipped = ("UNPACK_SEQUENCE", "EXTENDED_ARG")
     instructions = [one for one in dis.get_instructions(code) if one.opname not in skipped]
     names = []
@@ -100,16 +121,22 @@ def _for_variables(code: CodeType, first_line: int, offset: int, line: int) -> l
         # From Python 3.12 on, the body's handlers of exceptions lie behind the function's end.
         last_line = max(_line_of(one) for one in instructions if one.offset in body)
         if offset in body or (offset > body.stop and _line_of(head) < line < last_line):
+            # From Python 3.13 on, one instruction may name two variables, as "epoch, other".
             names.append(store.argrepr.partition(",")[0] if "STORE" in store.opname else "")
     return names
 
 
 def _line_of(instruction: dis.Instruction) -> int:
+    """Return an instruction's line; 0 for those that the compiler has added without one."""
     return (instruction.positions and instruction.positions.lineno) or 0
 
 
 def _is_shuffled(value: Any) -> bool:
-    """Return whether a value is a DataLoader that PyTorch's global generator shuffles."""
+    """Return whether a value is a DataLoader that PyTorch's global generator shuffles.
+
+    Only that order changes when a resume restores the global generator. The classes are given by
+    name, so that PyTorch is not imported.
+    """
     return (
         is_subclass(type(value), "torch.utils.data", "DataLoader")
         and is_subclass(type(value.sampler), "torch.utils.data", "RandomSampler")

@@ -3,6 +3,10 @@
 A record of a finished iteration also stands for earlier ones that differ only in a counter. The
 first and the latest iterations keep their own records, and the ranges are stored beside the
 records. So older releases read the checkpoint too: they pass a loop that has no record.
+
+Without merging, each iteration adds about 400 bytes to every manifest, and checkpoints fail after
+about 27,000 iterations. A *counter* is an integer `for` variable around a loop, one of
+`LoopRecord.outer`. Merging loses nothing: a program may still begin at any finished iteration.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ from hpcai.errors import CheckpointError
 from hpcai.run.loops.loop_record import LoopRecord
 
 KEPT_ITERATIONS = 8
-"""So many of the latest finished iterations of a counter keep their records."""
+"""So many of the latest finished iterations of a counter keep their records, for older releases."""
 
 
 class CountedLoops:
@@ -33,7 +37,11 @@ class CountedLoops:
         return record in self._ranges
 
     def state(self, records: Sequence[LoopRecord]) -> list[list[int]]:
-        """Return a row for each range: the record's index, the counter, start, stop and step."""
+        """Return a row for each range: the record's index, the counter, start, stop and step.
+
+        The rows are stored apart from the records, since older releases refuse unknown fields
+        there.
+        """
         return [
             [index, counter, values.start, values.stop, values.step]
             for index, record in enumerate(records)
@@ -46,7 +54,10 @@ class CountedLoops:
             self._ranges.setdefault(records[index], {})[counter] = range(*bounds)
 
     def replace(self, saved: LoopRecord, loop: LoopRecord) -> None:
-        """Give a loop the ranges of its record in the checkpoint."""
+        """Give a loop the ranges of its record in the checkpoint.
+
+        The loop takes the saved record's place in the history, and records are keys by identity.
+        """
         if saved.outer == loop.outer and saved in self:
             self._ranges[loop] = self._ranges.pop(saved)
 
@@ -55,6 +66,7 @@ class CountedLoops:
         if record not in self or len(record.outer) != len(loop.outer):
             return False
         pairs = zip(loop.outer, self._values(record), strict=True)
+        # The record's own iteration is not a merged one: that loop must get the record itself.
         return record.outer != loop.outer and all(value in values for value, values in pairs)
 
     def next_by_order(self, loop: LoopRecord, ahead: Iterable[LoopRecord]) -> LoopRecord | None:
@@ -77,11 +89,13 @@ class CountedLoops:
                 f"{loop.call} as in the checkpoint, got {len(loop.outer)}; undo that edit, or "
                 "start afresh with --resume never"
             )
+        # Each record stands for its own iteration too, which the usual matching handles.
         missing = sum(math.prod(map(len, self._values(record))) - 1 for record in merged)
         if not merged or self._passed[merged[0]] >= missing:
             return None
         similar = merged[self._passed[merged[0]] % len(merged)]
         self._passed.update(merged)
+        # A copy, since the record itself must stay ahead until its own iteration comes.
         return dataclasses.replace(similar)
 
     def merge(self, records: list[LoopRecord], loop: LoopRecord) -> list[LoopRecord]:
@@ -92,6 +106,7 @@ class CountedLoops:
     def _merge(self, records: list[LoopRecord], loop: LoopRecord, counter: int) -> list[LoopRecord]:
         """Merge the iteration before the kept ones into the next, unless a resume needs it."""
         iterations = _latest_iterations(records, loop, counter)
+        # Two more: `before`, which stays and shows the counter's step, and `oldest`, which goes.
         if len(iterations) < KEPT_ITERATIONS + 2:
             return []
         before, oldest, following = iterations[:3]
@@ -99,8 +114,10 @@ class CountedLoops:
         sequence = [iteration[0].outer[counter] for iteration in iterations[1:]]
         steps = {later - earlier for earlier, later in itertools.pairwise(sequence)}
         step = values.start - before[0].outer[counter]
+        # A range can only hold values at a constant step.
         if steps != {step} or (len(values) > 1 and values.step != step):
             return []
+        # One record can stand for another only if a resume would treat the two alike.
         shapes = [self._shape(iteration, counter) for iteration in (before, oldest, following)]
         if shapes.count(shapes[0]) < len(shapes):
             return []
@@ -115,6 +132,7 @@ class CountedLoops:
         return oldest
 
     def _values(self, record: LoopRecord) -> list[range]:
+        """Return the values that a record stands for, as one range for each counter."""
         ranges = self._ranges.get(record, {})
         return [ranges.get(index, range(own, own + 1)) for index, own in enumerate(record.outer)]
 
@@ -133,7 +151,8 @@ def _latest_iterations(
 ) -> list[list[LoopRecord]]:
     """Return the latest records of a loop's statement by a counter's value, the oldest first.
 
-    Returns none unless the loop begins a new iteration of that counter.
+    Returns none unless the loop begins a new iteration of that counter, since the latest iteration
+    is incomplete until then.
     """
     here = (
         record
@@ -150,7 +169,10 @@ def _latest_iterations(
 
 
 def _needed_for_data(records: Iterable[LoopRecord]) -> set[LoopRecord]:
-    """Return the finished loops on which the batches of later loops depend."""
+    """Return the finished loops on which the batches of later loops depend.
+
+    These keep their records, since a resume builds no feed for a merged iteration.
+    """
     loops = [record for record in records if record.kind == "batches"]
     # A resume reads these batches again, perhaps from an iterator that later loops share.
     needed = {loop for loop in loops if loop.data and _is_replayed(loop.data)}

@@ -1,7 +1,8 @@
 """`EpochLoop`: a call of `Run.epochs`, and the loops of its present epoch.
 
-A checkpoint lies between two epochs, or within one of an epoch's loops. These are known by their
-order within the epoch, so nothing here looks at the program.
+A checkpoint lies between two epochs, or within one of an epoch's loops. Those loops are known by
+their order within the epoch, so nothing here looks at the program. An *item* is what `Run.epochs`
+yields: an epoch's number, or a member of the program's list, such as a fold or a file.
 """
 
 from __future__ import annotations
@@ -33,15 +34,21 @@ MAX_ITEMS = 1_000_000
 """The most items that are taken from an iterator, which may be endless."""
 
 MAX_MARKS = 10_000
-"""For so many items of a list a checkpoint has a short digest, so that an error can name one."""
+"""For so many items of a list a checkpoint has a short digest, so that an error can name one.
+
+Each such *mark* takes 5 bytes of every manifest. Later items are still compared, but not named.
+"""
 
 
 class EpochItems:
-    """What `Run.epochs` returns. Only the `for` holds its iterator, so that `break` closes that.
+    """What `Run.epochs` returns: an iterable, and not the generator itself.
+
+    So only the `for` statement holds the generator, even if the program keeps this object. A
+    `break` then closes the generator at once, which is how the run learns of the `break`.
 
     Attributes:
         caller: the frame that `begin` gets. The program may keep this object in that frame, so the
-            run's end sets it to None.
+            run's end sets `caller` to None, to break the reference cycle.
     """
 
     def __init__(self, begin: Callable[[Any], Iterator[Any]], length: int, caller: FrameType):
@@ -58,14 +65,18 @@ class EpochItems:
 
 def items_of(epochs: Any) -> Sequence[Any]:
     """Return what `Run.epochs` yields for its argument. Raises: UsageError."""
+    # A set's order may change between starts. A dict's views are Sets too, but have a fixed order;
+    # they are known by `mapping`.
     if isinstance(epochs, (str, bytes, Set)) and not hasattr(epochs, "mapping"):
         raise UsageError(
             f"epochs expected a number or items in a fixed order, got {short_repr(epochs)}; give a "
             "list, as sorted(...) does"
         )
+    # An array of no dimensions counts as Iterable, but is a number.
     if not isinstance(epochs, Iterable) or getattr(epochs, "ndim", 1) == 0:
         require(epochs=(epochs, integer()))
         return range(epochs)
+    # A list, since a resume indexes the items and compares those that were begun.
     items = epochs if isinstance(epochs, range) else [*itertools.islice(epochs, MAX_ITEMS + 1)]
     if not items or (isinstance(items, list) and len(items) > MAX_ITEMS):
         got = "more" if items else "none"
@@ -75,6 +86,7 @@ def items_of(epochs: Any) -> Sequence[Any]:
 
 def new_record(items: Sequence[Any], name: str | None) -> LoopRecord:
     """Return the record of a loop that has made no epoch."""
+    # The key "done" also makes `LoopRecord.kind` say "epochs".
     data = {"done": 0, "items": "", "loops": [], "feeds": {}, "names": [], "has_loops": False}
     return LoopRecord(True, None, len(items), name, data=data)
 
@@ -86,9 +98,11 @@ class EpochLoop:
         done: the number of finished epochs, and so the index of the present one.
         loops: the loops that this epoch has begun.
         ahead: the checkpoint's loops of this epoch that the program has not reached.
-        feeds: by the number of a loop over batches, its position at the end of the last epoch.
-        names: the tracked names that were new, or got a new object, within an epoch.
-        has_loops: whether any epoch has had a loop.
+        feeds: by the number of a loop over batches, that loop's position at the end of the last
+            epoch. A resume skips that epoch, and the next one's shuffle follows from the position.
+        names: the tracked names that were new, or got a new object, within an epoch. A resume that
+            skips the epochs never tracks these, and must not be refused for that.
+        has_loops: whether any epoch has had a loop. If none has, each epoch counts as a step.
         tracked_in_epoch, tracked_before_loop: the names that this epoch has given to `track`, so
             far and before its latest loop.
         is_left: whether the program has dropped the iterator, as `break` does.
@@ -111,10 +125,14 @@ class EpochLoop:
         self.tracked_in_epoch: set[str] = set()
         self.tracked_before_loop: set[str] = set()
         self._digest: str = data["items"]  # of the items that were begun
-        self._marks: list[str] = data.get("marks", "").split()  # its start after each of them
+        self._marks: list[str] = data.get("marks", "").split()  # see MAX_MARKS
 
     def require_same_items(self) -> None:
-        """Raise CheckpointError unless the items begin with those that the checkpoint has begun."""
+        """Raise CheckpointError unless the items begin with those that the checkpoint has begun.
+
+        A resume skips items by their index, so another order would repeat some and miss others.
+        """
+        # With loops ahead, the checkpoint lies within one more epoch.
         begun = self.done + bool(self.ahead)
         if self.items == range(len(self.items)) and begun > len(self.items):
             return  # fewer epochs than are done
@@ -136,16 +154,18 @@ class EpochLoop:
     def begin_epoch(self) -> Any:
         """Return the next item."""
         item = self.items[self.done]
+        # The checkpoint's digest already includes an epoch that it has begun.
         if not self.ahead:
             self._digest = self._digest_with(self._digest, item)
+            # A mark's position must be the item's index, also if the checkpoint had no marks.
             if isinstance(self.items, list) and len(self._marks) == self.done < MAX_MARKS:
                 self._marks.append(self._digest[:4])
         return item
 
     def begin(self, loop: LoopRecord) -> LoopRecord | None:
-        """Add the epoch's next loop. Return the checkpoint's record of it, if there is one.
+        """Add the epoch's next loop. Return the checkpoint's record of the loop, if there is one.
 
-        Raises: CheckpointError if it does not fit that record.
+        Raises: CheckpointError if the loop does not fit that record.
         """
         while loop.name and loop.name in [later.name for later in self.ahead[1:]]:
             self.loops.append(self.ahead.pop(0))  # the program has left out a finished loop
@@ -156,9 +176,11 @@ class EpochLoop:
         if not self.ahead:
             return None
         saved = self.ahead.pop(0)
+        # A loop may gain or lose its name between two starts; only two different names conflict.
         is_renamed = saved.name and loop.name and saved.name != loop.name
         if saved.kind != loop.kind or is_renamed:
             raise misfit(saved, loop)
+        # Only the checkpoint's own loop, the last one ahead, may go on with new limits.
         loop.continue_from(saved, keeps_end=bool(self.ahead))
         return saved
 
@@ -169,13 +191,17 @@ class EpochLoop:
                 f"expected epoch {self.done:,} to reach {self.ahead[-1]} as in the checkpoint, got "
                 f"its end; {DECIDE_LATER_ADVICE}"
             )
+        # The keys are strings, as they are after a round trip through JSON.
         self.feeds |= {str(loop.number): loop.data for loop in self.loops if loop.kind == "batches"}
         self.done += 1
         self.loops = []
         self.tracked_in_epoch = set()
 
     def release(self) -> None:
-        """Let go of the items and of the program's frame, once this loop is over."""
+        """Let go of the items and of the program's frame, once this loop is over.
+
+        The frame refers to the run, so keeping it would leave the model to the garbage collector.
+        """
         del self.items, self.caller, self.numbers
 
     def write_record(self) -> None:
@@ -191,13 +217,17 @@ class EpochLoop:
         }
 
     def _digest_with(self, digest: str, item: Any) -> str:
+        """Chain an item to a digest, so that one string of constant size covers items and order."""
         return checksum(ascii([digest, label(item, self.items[0], _members)]).encode())
 
 
 def label(item: Any, first: Any, members_of: Callable[[Any], Iterable[Any] | None]) -> Any:
-    """Return what tells an item from others. A path counts from the folder of that in `first`.
+    """Return what tells an item from others, and is the same in each start.
 
     `members_of(item)` returns the members of a container, and None for other items.
+
+    A path counts from the folder of the matching path in `first`, the list's first item, so that
+    the data's directory may move. Unknown objects give "", since their `repr` may hold an address.
     """
     cls: Any = type(item)
     if issubclass(cls, (str, os.PathLike)):
@@ -213,6 +243,7 @@ def label(item: Any, first: Any, members_of: Callable[[Any], Iterable[Any] | Non
 
 
 def _members(item: Any) -> Iterable[Any] | None:
+    """Return a container's members, so that the paths and arrays within an item are compared."""
     if isinstance(item, Mapping):
         return item.values()
     return item if isinstance(item, (list, tuple)) else None

@@ -1,7 +1,11 @@
 """Notices a data file that was added among the finished ones, which would shift all later files.
 
-A resume gives an unknown file the next record, since files may be made anew in each start. That was
-wrong if the record's own file is still among them.
+A resume gives an unknown file the next record, since files may be made anew in each start. That
+guess was wrong if the record's own file turns up later: the new file is skipped, and finished ones
+are trained twice. The error waits for such evidence, so that files made anew still resume by order.
+
+A *pass* is one iteration over the list of files, as in one epoch. The loops of one pass are
+*beside* each other. A record is *displaced* if an unknown file has taken or passed it.
 """
 
 from __future__ import annotations
@@ -28,6 +32,7 @@ class FileOrder:
         self._history = history
         self._contents_of = contents_of
         self._warn = warn
+        # A copy, since the history's contents are updated as this start meets the files.
         self._saved_contents = dict(history.contents)
         self._known = {key for saved in history.ahead for key in _keys(saved, history.contents)}
         self._places_with_same_paths: set[str] = set()
@@ -45,6 +50,7 @@ class FileOrder:
         if saved is not None and keys & _keys(saved, self._saved_contents):
             self._accept(loop, saved)
             return
+        # A displaced record's own file has come after all, so the unknown file was inserted.
         for key in keys:
             if pair := self._displaced.get((_pass_of(loop), key)):
                 raise _shifted(*pair)
@@ -57,11 +63,15 @@ class FileOrder:
             raise _shifted(saved, loop)
 
     def _accept(self, loop: LoopRecord, saved: LoopRecord) -> None:
+        """Note that a loop has its own file's record, and report the files skipped before it."""
+        # The paths here last from start to start, so an unknown one is probably a new file.
         if saved.labels == loop.labels:
             self._places_with_same_paths.add(loop.place)
         for skipped in (one for one in self._skipped if _is_beside(one, loop)):
             if loop.has_batches:
                 self._warn(NEW_FILE_WARNING.format(_file_of(skipped)))
+            # `steps` counts the whole run's steps, so a file inserted here has moved all later
+            # totals.
             elif skipped.number == saved.number and loop.total != saved.total:
                 raise _shifted(saved, skipped)
         self._skipped.clear()
@@ -71,6 +81,7 @@ class FileOrder:
     ) -> None:
         """Remember the records that an unknown file has passed: their files must not follow."""
         has_same_paths = loop.place in self._places_with_same_paths
+        # The file has taken no record. `_accept` reports it if a finished file follows.
         if not passed:
             self._skipped.append(loop)
         # Refuse now if the file would go on at another one's position.
@@ -86,6 +97,7 @@ class FileOrder:
 
     def _is_still_there(self, saved: LoopRecord, loop: LoopRecord) -> bool:
         """Return whether the loop's file cannot be the record's, made anew."""
+        # A path in a moved folder, or with a temporary name, may be a new copy of the old file.
         new_parts = set(_file_of(loop).split("/")) - set(_file_of(saved).split("/"))
         if len(new_parts) > 1 or any(map(TEMPORARY_NAME.fullmatch, new_parts)):
             return False
@@ -93,7 +105,10 @@ class FileOrder:
         return any(then.values()) and self._contents_of(saved.paths) == then
 
     def _was_removed(self, saved: LoopRecord, loop: LoopRecord) -> bool:
-        """Return whether the record's file is gone, and the loop's own record comes later."""
+        """Return whether the record's file is gone, and the loop's own record comes later.
+
+        A program may leave out finished files by itself, so only a file that is gone is evidence.
+        """
         ahead = self._history.ahead
         is_early = any(one.labels == loop.labels and _is_beside(one, loop) for one in ahead)
         had_content = any(map(self._saved_contents.get, saved.paths))
@@ -101,20 +116,25 @@ class FileOrder:
 
 
 def _file_of(loop: LoopRecord) -> str:
-    """Return the loop's last label that is a path or has a file's suffix; else ""."""
+    """Return the loop's last label that is a path or has a file's suffix; else "".
+
+    The suffix counts because a bare name, such as "a.npy", has no slash and so is a word.
+    """
     return next(filter(_FILE_NAME.search, reversed(loop.labels)), "")
 
 
 def _keys(loop: LoopRecord, contents: Mapping[str, str]) -> set[str]:
-    """Return that by which a loop's file is known: its name and its content."""
+    """Return a loop's file name and content digest. Either may match: a copy has another name."""
     return {_file_of(loop), contents.get(_file_of(loop), "")} - {""}
 
 
 def _pass_of(loop: LoopRecord) -> Hashable:
+    """Return all that identifies a loop but its file. Each file may come once in every pass."""
     return loop.place, *loop.outer, *(word for word in loop.words if word != _file_of(loop))
 
 
 def _is_beside(saved: LoopRecord, loop: LoopRecord) -> bool:
+    """Return whether a record is that of a file in the same pass as the loop."""
     return bool(_file_of(saved)) and _pass_of(saved) == _pass_of(loop)
 
 

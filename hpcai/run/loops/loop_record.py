@@ -7,18 +7,22 @@ from dataclasses import dataclass, field
 from typing import Any
 
 
+# Compared by identity: two iterations may have equal fields, and records are keys of dicts.
 @dataclass(eq=False)
 class LoopRecord:
     """One call of `Run.steps`, `repeat`, `batches` or `epochs`.
+
+    The fields are a stored format: a checkpoint has `vars(record)`, and a resume passes that back.
 
     Attributes:
         total: the steps of the whole run; for `batches`, those of this loop.
         place, outer, labels: as in a LoopSite. The place of a loop with a name is that name.
         number: how many loops the program has called before, in this start.
-        end: the step after which a request or the end of its data has stopped it.
+        end: the step after which a request or the end of its data has stopped the loop. A resume
+            could not tell that from the limits.
         first_step, first_epoch: where `batches` began.
-        data, batch_index: its position in the data, and the batches of that epoch so far.
-            For `epochs`, `data` is the state of its EpochLoop.
+        data, batch_index: the position in the data, and the batches of that epoch so far.
+            For `epochs`, `data` is the state of the EpochLoop.
     """
 
     has_batches: bool
@@ -40,7 +44,7 @@ class LoopRecord:
 
     @property
     def call(self) -> str:
-        """Its method and arguments, as in "steps(total=100)"."""
+        """The loop's method and arguments for messages, as in "steps(total=100)"."""
         steps = "steps" if self.has_batches else "total"
         given = {"epochs": self.epochs, steps: self.total, "name": self.name}
         arguments = ", ".join(f"{key}={value!r}" for key, value in given.items() if value)
@@ -48,33 +52,40 @@ class LoopRecord:
 
     @property
     def kind(self) -> str:
-        """The method of Run that makes it; "steps" also for `repeat`."""
+        """The method of Run that makes the loop; "steps" also for `repeat`."""
         if self.data and "done" in self.data:
             return "epochs"
         return "batches" if self.has_batches else "steps"
 
     @property
     def words(self) -> list[str]:
-        """Its labels that are no paths."""
+        """The labels that are no paths. Unlike paths, they must be equal after a resume."""
         return [label for label in self.labels if "/" not in label]
 
     @property
     def paths(self) -> list[str]:
-        """Its other labels."""
+        """The labels with a slash. A resume matches them loosely, since files may move."""
         return [label for label in self.labels if "/" in label]
 
     @property
     def round(self) -> Hashable:
-        """What tells it from other calls of its statement."""
+        """What tells the loop from other calls of its statement, for the warning of alike ones.
+
+        The total of `steps` grows with each call, and so identifies it. That of `batches` does not.
+        """
         return self.place, (*self.outer, *self.labels), None if self.has_batches else self.total
 
     @property
     def limits(self) -> tuple[int | None, int | None]:
-        """Its steps and its epochs."""
+        """The loop's steps and epochs, by which a resume sees that it was given another length."""
         return self.total, self.epochs
 
     def continue_from(self, saved: LoopRecord, keeps_end: bool) -> None:
-        """Take the position of a checkpoint's record, and its end unless the limits are new."""
+        """Take the position of a checkpoint's record, and its end unless the limits are new.
+
+        New limits reopen a stopped loop, so that a run can train further. `keeps_end` forbids that
+        for a loop that later ones have followed.
+        """
         self.first_step = saved.first_step
         self.first_epoch = saved.first_epoch
         self.data = saved.data
@@ -83,9 +94,13 @@ class LoopRecord:
             self.end = saved.end
 
     def is_behind(self, step: int) -> bool:
-        """Return whether it counts the run's steps, and to fewer than these."""
+        """Return whether this is a loop of `steps` whose total lies before `step`.
+
+        Such a loop is empty in a resume, and so needs no record. A total equal to `step` is not
+        behind: the checkpoint may have been written at the end of that very loop.
+        """
         return not self.has_batches and self.total is not None and self.total < step
 
     def has_ended(self, step: int) -> bool:
-        """Return whether it makes no step after so many of the run."""
+        """Return whether the loop makes no more steps once the run has made `step` of them."""
         return self.end is not None or self.is_behind(step + 1)

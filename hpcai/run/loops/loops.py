@@ -2,6 +2,10 @@
 
 A resumed program starts at its top. It catches up by passing the loops that have ended, until it
 arrives at the loop of its checkpoint. docs/reference/run.md and run-guesses.md state the rules.
+
+A loop's *place* is its name, or else the statement that calls it (see call_site.py). A *round* is
+one call of that statement, as in one iteration of a plain `for` around it. A *branch* is a run that
+begins at another run's checkpoint, by resume=PATH, and so may have other loops.
 """
 
 from __future__ import annotations
@@ -46,11 +50,17 @@ MAX_LABEL_LENGTH = 4096
 """A longer label cannot be a path (PATH_MAX), so its digest tells the iterations apart as well."""
 
 COMPARED_BYTES = 1 << 14
-"""Files are compared by their size, and by so many bytes at their start, middle and end."""
+"""Files are compared by their size, and by so many bytes at their start, middle and end.
+
+Rank 0 reads them while the others wait, so hashing whole data files would cost too much.
+"""
 
 MAX_LISTED_FILES = 1000
 COMPARED_FILES = 8
-"""A folder is compared by the sizes of its first files, and by the largest of those."""
+"""A folder is compared by the sizes of its first files, and by the largest of those.
+
+The first and last entries would not do: in Zarr stores they may be metadata, alike in all stores.
+"""
 
 TEMPORARY_NAME = re.compile(r"tmp(\w{8}|\.\w{10})(\..*)?")
 """The names that Python's tempfile and the command mktemp give by default."""
@@ -89,6 +99,7 @@ class LoopHistory:
         for fields in map(dict, about.get("loops", [])):
             if "lines" in fields:  # of version 0.3
                 fields["place"] = f"{fields.pop('code')}@{fields.pop('lines')}/"
+            # Older checkpoints hold long labels whole, which would not match this start's digests.
             fields["labels"] = [shortened(label) for label in fields.get("labels", [])]
             self.ahead.append(LoopRecord(**fields))
         self.counted.resume(self.ahead, about.get("merged_loops", []))
@@ -101,9 +112,9 @@ class LoopHistory:
         self.is_catching_up = True
 
     def begin(self, loop: LoopRecord, former_place: str) -> LoopRecord | None:
-        """Add the program's next loop. Return the checkpoint's record of it, if there is one.
+        """Add the program's next loop. Return the checkpoint's record of the loop, if any.
 
-        Raises: CheckpointError if it does not fit the checkpoint's loops.
+        Raises: CheckpointError if the loop does not fit the checkpoint's loops.
         """
         loop.number = self.calls
         saved = None
@@ -113,10 +124,14 @@ class LoopHistory:
             saved = self._catch_up(loop, former_place)
             self._has_passed_steps |= not loop.is_behind(self._step)
         elif self.is_catching_up:
+            # A checkpoint without records: the first loop that is not behind must be its own.
             self.is_catching_up = loop.is_behind(self._step)
         elif loop.name in self._skipped_names and not loop.outer and loop.name not in self.called:
+            # A new loop has moved the resume past this finished one, which would be trained again.
             raise misfit(self._skipped_names[loop.name], loop)
         is_first_call = loop.place not in self.called
+        # Rounds that look alike can only be counted, which fails if the program skips some itself.
+        # The first start warns too, while the program can still be changed.
         has_twin = is_first_call and saved and saved.round in (other.round for other in self.ahead)
         if self._is_saved and (has_twin or loop.round in self._rounds):
             self._warn(ALIKE_ROUNDS_WARNING)
@@ -134,9 +149,13 @@ class LoopHistory:
         return saved
 
     def _drop_superfluous(self, loop: LoopRecord, may_merge: bool) -> None:
-        """Drop the records that no resume needs once this loop follows them."""
+        """Drop the records that no resume needs once this loop follows them.
+
+        Otherwise each iteration of an outer loop would add a record to every checkpoint.
+        """
         records = self.records
         dropped = []
+        # A loop without an `end` has reached its total, which a resume sees from the step alone.
         is_repeat = len(records) > 1 and records[-1].place == records[-2].place
         if is_repeat and records[-1].end is None and records[-1] not in self.counted:
             dropped.append(records.pop())
@@ -145,12 +164,18 @@ class LoopHistory:
         self._rounds.difference_update(record.round for record in dropped)
 
     def require_reached(self) -> None:
-        """Raise CheckpointError if a program that could train has missed an unfinished loop."""
+        """Raise CheckpointError if a program that could train has missed an unfinished loop.
+
+        A program whose loops are all behind only has too small totals, and gets a warning instead.
+        """
         if self.ahead and self._has_passed_steps and not self.ahead[-1].has_ended(self._step):
             raise misfit(self.ahead[-1], "the end of the program")
 
     def last_end(self) -> int:
-        """Return the step that the next total must exceed; -1 if any total will do."""
+        """Return the step that the next total must exceed; -1 if any total will do.
+
+        `steps` counts the whole run's steps, so a smaller total is a mistake: the loop is empty.
+        """
         if self.is_catching_up or not self.records or self.records[-1].limits == (None, None):
             return -1
         return self.records[-1].end or self.records[-1].total or 0
@@ -158,7 +183,11 @@ class LoopHistory:
     def require_same_epochs(
         self, loop: LoopRecord, saved_lengths: Mapping[str, int], lengths: Mapping[str, int]
     ) -> None:
-        """Raise UsageError if the first total has changed with the length of a tracked loader."""
+        """Raise UsageError if the first total has changed with the length of a tracked loader.
+
+        With `steps((epoch + 1) * len(loader))` and another number of ranks, the checkpoint's step
+        would fall into another epoch.
+        """
         total = self.ahead[0].total if self.ahead else None
         for name, length in lengths.items():
             before = saved_lengths.get(name, length)
@@ -176,12 +205,17 @@ class LoopHistory:
                 )
 
     def _match_by_order(self, loop: LoopRecord, former_place: str) -> None:
-        """Give an edited program's loop the next records of its kind, best with its limits."""
+        """Give an edited program's loop the next records of its kind, best with its limits.
+
+        An edit changes a function's checksum, and so all places in it; version 0.3 stored other
+        places too. All records of the chosen statement move to the loop's place.
+        """
         free = [
             saved
             for saved in self.ahead
             if saved.kind == loop.kind
             and saved.name is None
+            # A loop may get its name during a run. In a branch, a new name starts anew.
             and (not self._is_branch if loop.name else saved.place not in self.called)
             and not _are_other_statements(saved.place, loop.place)
             and not _are_other_statements(saved.place, former_place)
@@ -194,6 +228,7 @@ class LoopHistory:
                 "action is needed. If you did, it may skip an unfinished loop: undo that edit and "
                 "resume from the same checkpoint."
             )
+        # Without equal limits, a branch continues the checkpoint's own loop, which is the last.
         places += [saved.place for saved in (free[-1:] if self._is_branch else free)]
         for saved in free:
             if saved.place == places[0]:
@@ -201,7 +236,10 @@ class LoopHistory:
                 self._saved_places.add(loop.place)
 
     def _catch_up(self, loop: LoopRecord, statement: str) -> LoopRecord | None:
-        """Move past a loop's record and return it, or past all if the loop comes after them."""
+        """Move past a loop's record and return it, or past all if the loop comes after them.
+
+        Returns None too, and stays where it is, for a finished round that has no record of its own.
+        """
         last = self.ahead[-1]
         if merged := self.counted.next_by_order(loop, self.ahead):
             return merged
@@ -213,11 +251,14 @@ class LoopHistory:
             return None
         self._may_jump.discard(loop.place)
         is_unfinished = not last.has_ended(self._step)
+        # Later loops began where this one ended, so only the checkpoint's own loop may grow.
         if saved not in (None, last):
             has_more_steps = (loop.total or 0) > (saved.total or 0)  # it may take those left
             if loop.has_batches and (loop.epochs != saved.epochs or has_more_steps):
                 raise misfit(saved, loop)
         elif is_unfinished and not self._is_branch:
+            # A loop of `steps` can take over from another, but a position in the data would be
+            # lost.
             if saved is None and (loop.has_batches or last.has_batches):
                 raise misfit(last, loop)
             is_other_round = loop.number != last.number and loop.outer != last.outer
@@ -230,6 +271,7 @@ class LoopHistory:
         index = len(self.ahead) if saved is None else self.ahead.index(saved)
         skipped = self.ahead[:index]
         self._skipped_names |= {one.name: one for one in skipped if one.name and one.end}
+        # Records that this start has left out stay, since the next start may call their loops.
         self.records += skipped
         del self.ahead[: index + 1]
         self.is_catching_up = bool(self.ahead)
@@ -238,6 +280,8 @@ class LoopHistory:
     def _record_of(self, loop: LoopRecord) -> LoopRecord | None:
         """Return the record ahead that is the loop's own, or that stands for it."""
         here: Iterable[LoopRecord] = (saved for saved in self.ahead if saved.place == loop.place)
+        # A program may begin at any round, as with range(first, N). After that, batches must follow
+        # in order: else the rounds after an early stop would match those of the next phase.
         is_first_call = loop.place not in self.called or loop.place in self._may_jump
         may_jump = is_first_call or not loop.has_batches
         if not may_jump:
@@ -246,16 +290,19 @@ class LoopHistory:
         return self._by_path(loop, list(fitting)) if loop.paths else next(fitting, None)
 
     def _is_record_of(self, loop: LoopRecord, saved: LoopRecord, may_jump: bool) -> bool:
+        """Return whether a record at the loop's place fits its round. `_by_path` compares paths."""
         if saved.kind != loop.kind:
             return False
         if loop.kind == "epochs":  # its `outer` only serves a warning
             return True
         if loop.is_behind(self._step):
+            # Its total identifies a finished loop of `steps`, whose record may have been dropped.
             return saved.total == loop.total
         if not saved.has_batches and saved.end is None:  # a mere counter
             return saved is self.ahead[-1]
         outer = loop.outer if may_jump and self.counted.covers(saved, loop) else saved.outer
         rounds = ((outer, loop.outer), (saved.words, loop.words))
+        # If an edit has added or removed a `for`, the values cannot be compared, and order decides.
         return all(then == now or len(then) != len(now) for then, now in rounds)
 
     def _by_path(self, loop: LoopRecord, fitting: list[LoopRecord]) -> LoopRecord | None:
@@ -272,6 +319,8 @@ class LoopHistory:
         best = max(copies or fitting, key=lambda saved: _common_ends(saved, loop), default=None)
         if best is None or len(copies) == 1 or _common_ends(best, loop):
             return best
+        # No content has decided. Names cannot tell a temporary copy of a finished file from the
+        # next file of a program that leaves out finished ones; run-guesses.md has the table.
         folders = [list(map(os.path.dirname, one.paths)) for one in (best, loop)]
         is_compared = any(content) and any(map(self._saved_contents.get, best.paths))
         is_temporary = any(TEMPORARY_NAME.fullmatch(os.path.basename(path)) for path in loop.paths)
@@ -284,7 +333,11 @@ class LoopHistory:
         return best
 
     def _was_left_out(self, loop: LoopRecord, statement: str) -> bool:
-        """Return whether a loop without a record is a merged round, or after an early stop."""
+        """Return whether a loop without a record is a merged round, or after an early stop.
+
+        A resume does not repeat the decision to `break`, so the outer loop goes on to rounds that
+        the first start never made. These must stay empty, and not count as new loops.
+        """
         last = self.ahead[-1]
         is_merged = any(self.counted.covers(saved, loop) for saved in self.ahead)
         if loop.number > last.number + MAX_LEFT_OUT and not is_merged:
@@ -296,14 +349,18 @@ class LoopHistory:
 
 
 def shortened(label: str) -> str:
-    """Return a label as a record holds it."""
+    """Return a label as a record holds it: a long text would be copied into every checkpoint."""
     if len(label) <= MAX_LABEL_LENGTH:
         return label
     return f"{label[:40]}...{checksum(ascii(label).encode())}"
 
 
 def content_of(path: str) -> str:
-    """Return a digest of parts of a file, or of a folder's largest files; "" if there are none."""
+    """Return a digest of parts of a file, or of a folder's largest files; "" if there are none.
+
+    It recognizes a finished file under another name. Empty files give "", since all would match.
+    Errors give "" too: any string with a slash arrives here, and need not be a readable path.
+    """
     with contextlib.suppress(OSError, ValueError):
         inner = (os.path.join(top, name) for top, _, names in _sorted_walk(path) for name in names)
         files = [*itertools.islice(inner, MAX_LISTED_FILES)] if os.path.isdir(path) else [path]
@@ -319,20 +376,28 @@ def content_of(path: str) -> str:
 
 
 def _sorted_walk(folder: str) -> Iterator[tuple[str, list[str], list[str]]]:
+    """Walk in sorted order, since a copy of the folder may list its entries in another."""
     for top, folders, names in os.walk(folder):
         folders.sort()
         yield top, folders, sorted(names)
 
 
 def _common_ends(a: LoopRecord, b: LoopRecord) -> int:
-    """Return how many names the paths of two loops have in common at their ends."""
+    """Return how many names the paths of two loops have in common at their ends.
+
+    The ends stay when a folder moves. The last name alone may be "data.npy" in all of them.
+    """
     pairs = zip(a.paths, b.paths, strict=False)
     backwards = ([PurePath(path).parts[::-1] for path in pair] for pair in pairs)
     return sum(len(common_prefix(pair)) for pair in backwards)
 
 
 def _are_other_statements(a: str, b: str) -> bool:
-    """Return whether two places part within a function that is the same in both."""
+    """Return whether two places first differ within a function that is the same in both.
+
+    That function was not edited, so the places are two different statements, and not one that has
+    moved. A common "@" means that the checksum before it is equal.
+    """
     common = common_prefix([a, b])
     return "@" in common.rpartition("/")[2]
 

@@ -1,4 +1,10 @@
-"""`LoopProgram`: takes the program behind a `Run` from its top back to its checkpoint."""
+"""`LoopProgram`: takes the program behind a `Run` from its top back to its checkpoint.
+
+A restart runs the program from its first line. It *catches up* while it passes finished loops,
+which yield nothing, and *arrives* at the loop that wrote the checkpoint. The code between the loops
+runs again meanwhile, so the state is final only on arrival. A *branch* is a run that begins at
+another run's checkpoint (`job.source.origin`). loops.py defines a loop's *place*.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +76,10 @@ _MANY_RECORDS_WARNING = (
 )
 
 _finished_folders: set[tuple[str, int]] = set()
-"""The checkpoints' location and the rank of each Run that has ended in order in this process."""
+"""The checkpoints' location and the rank of each Run that has ended in order in this process.
+
+Folds that share a directory would each resume the first fold's final state; this reveals them.
+"""
 
 
 class LoopProgram:
@@ -80,7 +89,8 @@ class LoopProgram:
         entered: the stack of `with Run`.
         unread: the restored names whose values the program has not taken, each with whether its
             arrays differ from the program's own.
-        has_guard: whether the program has read `Run.is_catching_up`.
+        has_guard: whether the program has read `Run.is_catching_up`, and so needs no warning that
+            code between loops runs again.
         outer: the open loops of `Run.epochs`, the outermost first.
         epoch_items: the results of `Run.epochs` that the program still has.
     """
@@ -108,6 +118,8 @@ class LoopProgram:
         job = self._job
         with contextlib.closing(self), job.opened():
             closing = contextlib.closing
+            # The feed's workers end first. The wrappers' history outlives `ending`, which may still
+            # write a checkpoint that holds it.
             with closing(self._epochs.replays), self.steps.ending(), closing(self._epochs):
                 try:
                     yield
@@ -141,6 +153,7 @@ class LoopProgram:
                 "track expected state by name, as in run.track(params=params), got none"
             )
         new = {name: value for name, value in state.items() if tracked.is_new(name, value)}
+        # A resume must restore every name before its first step.
         if new and self.steps.is_in_step:
             raise UsageError(
                 f"track expected new names before a loop, got {name_list(list(new))} in step "
@@ -154,6 +167,8 @@ class LoopProgram:
             replaced = tracked.add(new)
             if self.outer:  # the checkpoint includes what the code before the epoch's loop does
                 tracked.note_restored()
+            # Immutable values are restored only by being returned, so a bare `run.track(x=x)`
+            # leaves the program with its initial value.
             if replaced and forgotten.discards_result(caller):
                 self.unread |= replaced
         for name in state.keys() - new.keys():
@@ -177,13 +192,21 @@ class LoopProgram:
                 )
 
     def require_read(self, names: Iterable[str]) -> None:
-        """Raise UsageError if one of these names gets a value that ignores the restored one."""
+        """Raise UsageError if one of these names gets a value that ignores the restored one.
+
+        The new value would stem from the initial one, and silently overwrite the training so far.
+        """
         if unread := self.unread.keys() & names:
             with self._job.errors_of_all_ranks():
                 raise UsageError(_not_taken(min(unread)))
 
     def require_positions(self, positions: dict[str, Any]) -> Iterator[int]:
-        """Yield nothing, but check at a loop's first step that no tracked loader has moved."""
+        """Yield nothing, but check at a loop's first step that no tracked loader has moved.
+
+        `zip(loader, run.steps(...))` takes each batch before its step, so a checkpoint would count
+        a batch that was never trained. This is a generator so that the check runs after `zip` has
+        taken that batch.
+        """
         with self._job.errors_of_all_ranks():
             for name, position in self.tracked.loader_positions().items():
                 if position != positions.get(name, position):
@@ -196,7 +219,7 @@ class LoopProgram:
 
     @property
     def epoch(self) -> int:
-        """As `Run.epoch`."""
+        """As `Run.epoch`. Within a step, `batches(epochs=N)` may count epochs of its own."""
         running = [outer for outer in self.outer if not outer.is_left]
         return running[-1].done if running and not self.steps.is_in_step else self._epochs.epoch
 
@@ -204,14 +227,17 @@ class LoopProgram:
         """Return the counters of the plain loops around a call of `Run.epochs`, for a warning."""
         if self._job.folder and forgotten.counts_epochs(caller):
             self._warn(_COUNTS_AGAIN_WARNING)
+        # Rank 0's answer, since the records must be equal on all ranks.
         return self._job.comm.on_root(lambda: self._counters_around(caller))
 
     @advisory(list)
     def _counters_around(self, caller: FrameType) -> list[int]:
+        """The local part of `rounds_around`, apart because `advisory` may enclose no collective."""
         return list(call_site.of_loop(caller, self.entered).outer)
 
     def last_end(self) -> int:
         """Return the step that the total of the next loop must exceed; -1 if any total will do."""
+        # An epoch's loops are not in the history, so the run's step is the bound.
         if self.outer and not self.loops.is_catching_up:
             return self._job.step
         return self.loops.last_end()
@@ -229,9 +255,12 @@ class LoopProgram:
         self._latest = loop
         self._epochs.outer_epoch = None if outer is None else outer.done
         total = loop.total
+        # A finished loop gets its feed too, since later loops may continue its loader or iterator.
+        # A round that the first start never made gets none.
         if loop.has_batches and (saved or not loops.is_catching_up):
             is_tracked = any(loader is other for other in kept)
             total = self._epochs.begin(loop, outer, loader, data, not saved, is_tracked)
+        # Ending at the present step makes the loop empty.
         if loops.is_catching_up:
             return job.step
         has_data = loop.has_batches or forgotten.has_loader(kept)
@@ -240,6 +269,8 @@ class LoopProgram:
             return job.step
         if not self._untracked.is_watching:
             self._watch(caller, kept, has_data)
+        # A checkpoint at an epoch's last batch has tracked loaders just before the epoch's end. The
+        # resume has skipped the loop that would move them on, so this one would get no batch.
         is_later = loop.number or loop.outer or outer is not None
         if is_later and (not saved or saved.has_ended(job.step)) and self.steps.first < 0:
             self.tracked.leave_finished_epochs()
@@ -261,16 +292,26 @@ class LoopProgram:
                 with job.errors_of_all_ranks():
                     self._after_epoch(outer)
         except GeneratorExit:  # `break`, or an error of one rank: nothing may be collective here
+            # The next collective call finishes the epoch: see `_close_left_loops` and `_at_end`.
             outer.is_left = True
+            # The `break` has ended this loop. A pending request would stop the enclosing one too.
             self.steps.exchange.withdraw(STOP)
             self._note_end_of_epochs(outer)
             raise
 
     def _mark(self, place: str) -> None:
+        """Note the global generators at a place; a resume first puts back those saved for it.
+
+        So the code before an epoch's loop draws the same shuffle or split again.
+        """
         resumption = self.tracked.resumption()
         self.tracked.implicit.mark(place, None if resumption is None else resumption.saved)
 
     def _note_end_of_epochs(self, outer: EpochLoop) -> None:
+        """Note the generators, so that the code after `Run.epochs` draws alike in a resume.
+
+        The end of a nested `Run.epochs` is one more place within the enclosing epoch.
+        """
         if self.outer[:1] == [outer]:
             self.tracked.implicit.end_epochs()
         else:
@@ -279,6 +320,7 @@ class LoopProgram:
     def _note_state(self, loop: LoopRecord, is_finished: bool) -> list[Any]:
         """Tell the tracked state of a loop's start, and return all objects within that state."""
         kept = self.tracked.begin_loop(is_finished, is_in_epoch=bool(self.outer))
+        # The code after a skipped loop must draw as if the loop's steps had drawn before it.
         if is_finished and self.outer:
             self._mark(loop.place)
         return kept
@@ -292,6 +334,7 @@ class LoopProgram:
         self._close_left_loops()
         self._epochs.replays.watch_saved()
         loop.first_step = job.step
+        # Within an epoch the order identifies a loop, so no frame is inspected.
         if self.outer:
             for outer in self.outer:
                 outer.tracked_before_loop = set(outer.tracked_in_epoch)
@@ -313,19 +356,23 @@ class LoopProgram:
             if loop.has_batches:
                 self._check_first_batches(loop, loader)
         if loop.kind == "epochs":
+            # `Run.epochs` is known by its name or its order, so that it resumes after any edit.
             number = sum(place.startswith("epochs ") for place in loops.called)
             loop.place = loop.name or f"epochs {number + 1}"
             return loops.begin(loop, ""), call_site.LoopSite()
 
+        # Rank 0's site, since ranks may loop over different files, but must have equal records.
         site = job.comm.on_root(lambda: call_site.of_loop(caller, self.entered))
         loop.place = loop.name or site.place
         loop.outer = list(site.outer)
         loop.labels = [shortened(label) for label in site.labels]
         if loop.paths and (job.folder or loops.ahead):
             loops.contents |= self._contents_of(loop.paths)
+        # The first start warns already, since after a resume the code has run twice.
         may_save = loops.calls and not loop.name and forgotten.saves_files(caller)
         if (may_save or loop.place in loops.called) and job.folder and not self.has_guard:
             self._warn(_RUNS_AGAIN_WARNING)
+        # `begin` removes the records that it passes, and FileOrder needs to know which those were.
         ahead = loops.ahead.copy()
         saved = loops.begin(loop, site.former_place)
         if self._file_order is not None:
@@ -347,13 +394,16 @@ class LoopProgram:
         if outer.done >= len(items) and record.end is None:
             record.end = job.step
         is_open = record.end is None and not loops.is_catching_up
+        # The checkpoint lies within an epoch, so the resume arrives only at that epoch's loop.
         if is_open and outer.ahead:
             loops.is_catching_up = True
         else:
+            # This start may never run the epochs that have tracked these names.
             self.tracked.optional |= outer.names
         if not loops.is_catching_up:
             self._arrive(record, site, caller, has_data=True)
         self.steps.prepare(None, makes_step=False)
+        # After a loop that a resume skips, `run.epoch` is its last epoch, as in the first start.
         self._epochs.outer_epoch = max(0, outer.done - 1)
         if is_open:
             self.outer.append(outer)
@@ -363,6 +413,7 @@ class LoopProgram:
     def _after_epoch(self, outer: EpochLoop) -> None:
         """End an epoch whose body has ended, with a checkpoint."""
         self.steps.require_between_steps("epochs")
+        # Nested `Run.epochs` that the body has left by `break` end first.
         while self.outer[-1] is not outer:
             self._end_epoch(is_left=True)
         # A resume between two epochs would not run the code that tracks these names.
@@ -370,6 +421,7 @@ class LoopProgram:
         has_ended = self._end_epoch(is_left=False)
         if not self.outer:
             self.steps.conclude_between_steps(last=True)
+        # A nested loop that has ended leaves its checkpoint to the enclosing epoch.
         elif not (has_ended or waits_for_loop):
             self.steps.conclude_between_steps(last=False)
         self._job.is_concluded = True
@@ -385,11 +437,14 @@ class LoopProgram:
             )
         outer.end_epoch()
         self.tracked.implicit.forget_marks(f"{outer.record.place}/")
+        # Checkpoints are named by their step, so an epoch without loops must count as one.
         is_stopped = self.steps.vote_after_epoch(counts_as_step=not outer.has_loops)
         if is_left and is_stopped:  # the request came after the `break`
+            # The stop is meant for the enclosing loop, but the vote above has used it up.
             self.steps.exchange.request(STOP)
         if not outer.has_loops:
             self.tracked.after_epoch_as_step(self._job.step - self.steps.first)
+        # Epochs without a loop have had no `begin` that would start the watch.
         if not self._untracked.is_watching:
             self._watch(None, self._note_state(outer.record, is_finished=False), has_data=True)
         self._untracked.after_epoch(outer.numbers)
@@ -398,6 +453,7 @@ class LoopProgram:
             return False
         outer.record.end = self._job.step
         outer.write_record()
+        # After a `break`, `each_epoch` has noted the generators before later code drew from them.
         if not is_left:
             self._note_end_of_epochs(outer)
         self.outer.pop().release()
@@ -408,11 +464,13 @@ class LoopProgram:
         return True
 
     def _close_left_loops(self) -> None:
+        """End the `Run.epochs` that were left by `break`, where nothing could be collective."""
         while any(outer.is_left for outer in self.outer):
             self._end_epoch(is_left=True)
 
     def _at_end(self) -> None:
         """Write the last checkpoint of a `Run.epochs` that was left by `break`."""
+        # Half a step must not be saved, and a resume that has not arrived has nothing new to save.
         if not self.outer or self.steps.is_in_step or self.loops.is_catching_up:
             return
         while self.outer:
@@ -440,6 +498,7 @@ class LoopProgram:
         # A program that skips to its place in an epoch needs that epoch's shuffle again.
         is_epoch = loop.outer and any((loop.total or 1) % n == 0 for n in site.sliced_epochs)
         shuffling = [generators.global_ones()["torch"]] if may_skip_batches and is_epoch else []
+        # So PyTorch's generator stays as the program has seeded it, although `seal` restores it.
         put_back = generators.keep(shuffling)
         variables = call_site.variables_of(caller)
         for outer in reversed(self.outer):
@@ -457,16 +516,23 @@ class LoopProgram:
             self.steps.exchange = StepExchange(job.votes)
 
     def _watch(self, caller: FrameType | None, kept: list[Any], has_data: bool) -> None:
+        """Watch for untracked state, also in the functions that call the enclosing `Run.epochs`."""
         self._untracked.begin(caller, [outer.caller for outer in self.outer], kept, has_data)
 
     def _contents_of(self, paths: Iterable[str]) -> dict[str, str]:
+        """Return digests of files. Only rank 0 reads, so that all ranks match the same records."""
         return self._job.comm.on_root(lambda: {path: content_of(path) for path in paths})
 
     def _folder_key(self) -> tuple[str, int]:
+        """Return the key in `_finished_folders`. It has the rank, since ranks may be threads."""
         return os.path.abspath(self._job.source.location), self._job.comm.rank
 
     def _check_first_batches(self, loop: LoopRecord, loader: Any) -> None:
-        """Let an evaluation, and a branch with another number of samples, begin at epoch 0."""
+        """Let an evaluation, and a branch with another number of samples, begin at epoch 0.
+
+        Both have other data than the checkpoint's loop, whose position would make them skip
+        batches. An evaluation is a run without a folder.
+        """
         job = self._job
         ahead = self.loops.ahead
         if job.source.origin:
@@ -490,6 +556,7 @@ class LoopProgram:
         self._epochs.resume(saved.about.get("plans", {}), saved.about.get("fills"))
         contents = saved.about.get("contents")
         replays = self._epochs.replays
+        # 0.5 and 0.6 stored no rule, and only 0.6 stored contents. See old_wrappers.py.
         replays.stored_rule = saved.about.get("wrapper_rule", "0.5" if contents is None else "0.6")
         read_member = functools.partial(self.tracked.implicit.saved_member, saved)
         self._epochs.resume_rank(read_member, saved.ranks == job.comm.size)
@@ -497,6 +564,7 @@ class LoopProgram:
             paths = {x for record in records for x in record.get("labels", ()) if "/" in x}
             contents = self._contents_of(paths)
         self.loops.resume(saved.about, contents, job.step, is_branch=bool(job.source.origin))
+        # A branch may well train on other files.
         if not job.source.origin:
             self._file_order = FileOrder(self.loops, self._contents_of, self._warn)
         if records and "lines" in records[-1] and not records[-1]["has_batches"]:
@@ -509,12 +577,14 @@ class LoopProgram:
     def _about(self) -> dict[str, Any]:
         """Return what a checkpoint says about the program."""
         self._epochs.record_position(self._latest)
+        # The innermost first, since an epoch's record copies those of the loops within it.
         for outer in reversed(self.outer):
             outer.write_record()
         records = self.loops.records
         paths = [path for loop in records for path in loop.paths]
         fills = {"fills": self._epochs.fills} if self._epochs.fills else {}
         of_loops = {
+            # Ranges and contents lie beside the records, so older releases still read those.
             "loops": [vars(loop).copy() for loop in records],
             "merged_loops": self.loops.counted.state(records),
             "contents": {path: self.loops.contents.get(path, "") for path in paths},
@@ -529,6 +599,7 @@ class LoopProgram:
 
     @advisory()
     def _warn_of_size(self, of_loops: dict[str, Any]) -> None:
+        """Warn long before the records outgrow a manifest, which would make checkpoints fail."""
         if self._job.comm.rank == 0 and len(json.dumps(of_loops)) > MANY_RECORDS_BYTES:
             self._warn(_MANY_RECORDS_WARNING)
 
@@ -536,15 +607,18 @@ class LoopProgram:
         """Note the end of a loop. After its first steps, find faults now and not minutes later."""
         job = self._job
         loop = self._latest
+        # A stop or the end of the data has ended the loop, which a resume cannot see by the total.
         if is_last and not loop.has_ended(job.step):
             loop.end = job.step
         self._untracked.after_step()
         if is_last and self.outer:
+            # The checkpoint comes after the rest of the epoch, when another loop may have the feed.
             self._epochs.record_position(loop)
             self._epochs.replays.end_pass()
             self.tracked.implicit.mark(loop.place, None)
         elif is_last:
             self._untracked.end()
+        # Two steps, since the first may also shuffle, and so is not typical.
         if made > 2:
             return
         self.tracked.after_early_step(job.step - self.steps.first, is_saved=job.saver is not None)
@@ -555,10 +629,13 @@ class LoopProgram:
         """Add advice to an error of the program. Not collective."""
         has_skipped = self._job.has_resumed and self.loops.calls and self.steps.first < 0
         if isinstance(error, RankMismatch) and self.steps.is_in_step:
+            # Ranks that branch on their own loss make different collective calls.
             error.args = (f"{error}{_SAME_DECISIONS}", *error.args[1:])
         elif has_skipped and isinstance(error, NameError | ZeroDivisionError | IndexError):
+            # A skipped loop leaves its variables unset, its counts at 0 and its lists empty.
             error.add_note(_SKIPPED_LOOP_NOTE)
         elif isinstance(error, SystemExit) and not self.loops.is_catching_up:
+            # `sys.exit` is an orderly end too, as after a time budget.
             self._end_in_order()
 
     def _end_in_order(self) -> None:
@@ -589,17 +666,21 @@ class LoopProgram:
                 f"{job.step:,}. If you want to train further, pass more steps or epochs to "
                 "run.steps(), run.batches() or run.epochs()."
             )
+        # A stop followed by an orderly end is taken for a time budget, which the next start
+        # continues. The manifest itself must say so: a URL has no summary that could.
         if is_stopped and not loop.has_batches and job.saver and job.comm.rank == 0:
             with contextlib.suppress(FileNotFoundError):  # a branch that has made no step
                 job.saver.retention.amend(naming.name_of(job.step), _reopen_last_loop)
 
     def _is_complete(self, loop: LoopRecord) -> bool:
+        """Return whether a loop has reached its limits. Only a stop gives `steps` an `end`."""
         if loop.kind == "epochs":
             return (loop.data or {})["done"] >= loop.epochs
         return loop.has_batches and self._epochs.is_complete(loop)
 
 
 def _reopen_last_loop(meta: dict[str, Any]) -> None:
+    """Edit a manifest so that the next start continues the stopped last loop."""
     meta["state"]["loops"][-1]["end"] = None
 
 

@@ -12,7 +12,11 @@ from hpcai.run.tracked.forgotten import CarriedNumbers, ForgottenObjects, Forgot
 
 
 class UntrackedWarnings:
-    """Warns of state that no checkpoint holds. It looks only on rank 0 of a run that saves.
+    """Warns of state that no checkpoint holds, before a resume loses it.
+
+    It looks only on rank 0, which prints the warnings, and only if the run saves checkpoints. So
+    nothing here may be collective. The checks read arbitrary objects of the program, and are
+    `advisory` so that an error in them cannot end the run.
 
     Attributes:
         is_watching: whether the outermost loop has had its `begin`; the same on all ranks.
@@ -47,6 +51,7 @@ class UntrackedWarnings:
     def _note(
         self, caller: FrameType | None, outer: set[FrameType], kept: list[Any], has_data: bool
     ) -> None:
+        """Take the snapshots with which later values are compared: only changing state is lost."""
         frames = {*outer, caller} if caller else outer
         self._objects = [ForgottenObjects(frame, kept) for frame in frames]
         self._between_epochs = [ForgottenState(frame, kept, True) for frame in outer]
@@ -55,7 +60,11 @@ class UntrackedWarnings:
 
     @advisory()
     def after_step(self) -> None:
-        """Warn after a loop's first steps, at its checkpoints and at its end."""
+        """Warn after a loop's first steps, at its checkpoints and at its end.
+
+        Counters and generators change in the first step, and are checked once. Other objects, such
+        as an average of weights, may first change much later, and are checked each time.
+        """
         states, self._in_first_step = self._in_first_step, []
         for state in states:
             self._warn(state.warnings(self._tracked))
@@ -72,12 +81,13 @@ class UntrackedWarnings:
             self._warn(numbers.warnings(self._tracked))
 
     def end(self) -> None:
-        """Let go of the frames, after the outermost loop."""
+        """Let go of the frames after the outermost loop, since they keep the model in memory."""
         self.is_watching = False
         self._objects = []
         self._in_first_step = []
         self._between_epochs = []
 
     def _warn(self, warnings: Iterable[str]) -> None:
+        """Print each warning once, since the same objects are checked again and again."""
         for warning in warnings:
             self._job.events.warn_once(warning)
