@@ -1,6 +1,7 @@
 """The outputs of a run while it goes on: the metrics file, the progress line and the sinks.
 
-Only rank 0 writes and prints.
+A *sink* receives a run's events, as TensorBoard does (see sinks.py). Only rank 0 writes and prints,
+so that the load on the shared file system does not grow with the number of ranks.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ from hpcai.run.sinks import Monitoring
 class Events:
     """The outputs of a run. Every rank reports the same events.
 
-    Until `open` is called, only the last steps are kept, in case this rank becomes rank 0.
+    Only rank 0 calls `open`. The other ranks keep the last steps in a backlog: if rank 0 fails, the
+    new rank 0 writes the lines that had not been flushed.
 
     Attributes:
         comm: the ranks that currently train.
@@ -57,8 +59,9 @@ class Events:
         """Begin to write, on rank 0.
 
         `about` describes the run to the sinks. The metrics file loses the lines after
-        about["step"], and gets the kept steps that it lacks. With `goes_back` those lines belong
-        to newer checkpoints, which stay, so they are kept in another file.
+        about["step"], since those steps are trained again, and gets the backlog's missing steps.
+        With `goes_back` the cut lines belong to newer checkpoints, which stay, so the lines are
+        kept in another file.
 
         If the metrics file cannot be opened, that is an OSError with `must_write`, else a warning.
         """
@@ -70,7 +73,9 @@ class Events:
         self._backlog.clear()
         for sink in self._monitoring.all_sinks(self._folder, lambda: self.comm):
             sink.open(copy.deepcopy(about))
+            # Listed only once open, so that `close` skips a sink that failed to open.
             self._sinks.append(sink)
+        # The journal ignores steps, so a step need not pay for making it an event.
         self._step_sinks = [sink for sink in self._sinks if not isinstance(sink, Journal)]
         if self._metrics is not None and must_write:
             self._metrics.open()
@@ -89,28 +94,39 @@ class Events:
             sink.event(Event("step", record["step"], dict(record)))
 
     def emit(self, kind: Kind, step: int, values: dict[str, Any]) -> None:
-        """Send an event to the sinks. Each gets its own copy of the values."""
+        """Send an event to the sinks.
+
+        Each sink gets a copy of the values, since a program's own sink may keep or change them.
+        """
         for sink in self._sinks:
             sink.event(Event(kind, step, copy.deepcopy(values)))
 
     def say(self, text: str) -> None:
-        """Print a permanent line on stderr, where the progress line is."""
+        """Print a permanent line on stderr, where the progress line is.
+
+        The text replaces the progress line. Quiet runs and ranks other than 0 have no progress
+        line, and so print nothing.
+        """
         if self.line is not None:
             self.line.print(text)
 
     def erase_line(self) -> None:
-        """Erase the progress line, before other output. Its next update draws it again."""
+        """Erase the progress line, which other output would run into. An update redraws it."""
         if self.line is not None:
             self.line.close()
 
     def warn(self, message: str) -> None:
         """Log a warning, on rank 0."""
         self.erase_line()
+        # Only rank 0 opens the outputs, so a warning of all ranks is logged once.
         if self.is_open:
             log.warn(message)
 
     def warn_once(self, message: str) -> None:
-        """Log a warning on rank 0, also before `open`, unless it was logged already."""
+        """Log a warning on rank 0, also before `open`, unless it was logged already.
+
+        All ranks remember the message, so that a new rank 0 does not repeat it after a failure.
+        """
         if message not in self._warned and self.comm.rank == 0:
             self.erase_line()
             log.warn(message)
@@ -120,6 +136,7 @@ class Events:
         """Print a line on rank 0's stdout."""
         if self.comm.rank == 0:
             self.erase_line()
+            # A closed pipe or a full disk under the log must not end the training.
             with ignoring_write_errors("stdout"):
                 print(*values, flush=True)
 
@@ -129,7 +146,7 @@ class Events:
             self._metrics.flush()
 
     def close_metrics(self) -> None:
-        """Flush and close the metrics file."""
+        """Flush and close the metrics file, so that sinks find all steps there at the end."""
         if self._metrics is not None:
             self._metrics.close()
 
@@ -146,11 +163,12 @@ class Events:
     def closing(self, step: Callable[[], int]) -> Iterator[None]:
         """Close when the body ends.
 
-        If it raises an error, the sinks receive that first. `step()` returns the steps done.
+        If the body raises an error, the sinks first receive a "failure" event. `step` is a function
+        because the event needs the number of steps done at the time of the error.
         """
         try:
             yield
-        except Preempted:
+        except Preempted:  # an orderly stop, which monitoring must not show as a failure
             raise
         except Exception as error:
             values = {"error": type(error).__name__, "message": one_line(error)}

@@ -1,6 +1,8 @@
 """The one short all-reduce that ends a step of `Run.steps`.
 
-It sums the votes, the program's requests and the logged values.
+It sums the *votes* (flags for signals and checkpoints, see queue/signals.py), the program's
+*requests* for a checkpoint or a stop, and the logged values. They share one array, so that a step
+pays the latency of only one collective, and all ranks act on a request after the same step.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ MAX_NAMES = 100
 
 NAME = re.compile(r"\w[\w./@-]{0,99}", re.ASCII)
 RESERVED = ("step", "step_ms", "not_finite")
-"""The names that a run itself gives to fields of metrics.jsonl."""
+"""The run's own fields in metrics.jsonl, with which a logged value would collide."""
 
 CHECKPOINT = signals.CHECKPOINT
 
@@ -31,14 +33,16 @@ STOP, TIMED, NEW_NAMES, VALUES = range(signals.COUNT, signals.COUNT + 4)
 """Positions in the summed array, after the votes.
 
 TIMED: this rank's clock asks for a checkpoint, whereas CHECKPOINT is the program's request.
-From VALUES on, each name has the sum and the count of its values.
+NEW_NAMES: this rank has logged a name that has no position yet.
+From VALUES on, each name has the sum and the count of its values. The count is needed because
+ranks may log a name any number of times in a step, or not at all.
 """
 
 
 StepOutcome = tuple[list[float], dict[str, float]]
 """What all ranks know after a step: the summed votes and requests, and the logged values' means.
 
-A NamedTuple would add a tenth to the cost of a step.
+A NamedTuple would add 10% to the cost of a step.
 """
 
 
@@ -46,6 +50,7 @@ class StepExchange:
     """Collects this rank's requests and values during a step, and then sums them over the ranks."""
 
     def __init__(self, votes: Array):
+        # A live view, since signal handlers and the checkpoint thread set votes at any time.
         self._votes: Any = votes.data
         self._requests: set[int] = set()
         self._positions: dict[str, int] = {}
@@ -54,16 +59,21 @@ class StepExchange:
 
     def request(self, position: int) -> None:
         """Ask for a CHECKPOINT or a STOP after this step. Safe in signal handlers and threads."""
+        # Not written into the array, which `sum` may be reducing or clearing at this moment.
         self._requests.add(position)
 
     def withdraw(self, position: int) -> None:
-        """Take back a request that has not been summed."""
+        """Take back a request that has not been summed.
+
+        A STOP that is followed by `break` would otherwise end the program's next loop.
+        """
         self._requests.discard(position)
 
     def log(self, values: Mapping[str, Any]) -> None:
         """Add numbers to this step's. Raises: UsageError."""
         view = self._view
         for name, value in values.items():
+            # Plain floats skip the conversion, since this runs for each value of each step.
             if type(value) is not float:
                 value = _as_float(name, value)
             position = self._positions.get(name)
@@ -80,6 +90,7 @@ class StepExchange:
         """
         view = self._view
         view[: signals.COUNT] = self._votes
+        # A signal handler or thread may add a request meanwhile, which would break a `for` loop.
         while self._requests:
             view[self._requests.pop()] = 1.0
         if comm.size > 1:
@@ -88,6 +99,7 @@ class StepExchange:
         view[:] = self._zeros
         means = {}
         for name, position in self._positions.items():
+            # A name that no rank has logged in this step is left out, and not reported as 0.
             if count := sums[position + 1]:
                 means[name] = sums[position] / count
         if sums[NEW_NAMES]:
@@ -103,6 +115,7 @@ class StepExchange:
 
     def _log_new(self, name: str, value: float) -> None:
         """Keep a value whose name has no position yet, and flag that for the next `sum`."""
+        # Only new names are checked, so later steps do not pay for the regular expression.
         if name in RESERVED or not NAME.fullmatch(name):
             allowed = f"up to 100 letters, digits and _./@-, other than {', '.join(RESERVED)}"
             raise UsageError(f"log expected a name of {allowed}, got {short_repr(name)}")
@@ -112,10 +125,12 @@ class StepExchange:
     def _agree_on_names(self, comm: Communicator) -> dict[str, float]:
         """Assign positions to the names that are new on any rank, and return their means.
 
-        Collective.
+        All ranks need the same layout of the array, although only some may have logged a name. Only
+        a step with a new name pays for these two extra collectives. Collective.
         """
         new_values = self._new
         self._new = {}
+        # A dict serves as an ordered set: the progress line shows names in the order of logging.
         names = list(comm.allreduce_object(dict.fromkeys(new_values), operator.or_))
         name_count = len(self._positions) + len(names)
         if name_count > MAX_NAMES:
@@ -127,6 +142,7 @@ class StepExchange:
             self._positions[name] = VALUES + 2 * len(self._positions)
         self._allocate()
 
+        # The step's all-reduce had no room for these values, so they are summed separately.
         logged = [new_values.get(name, []) for name in names]
         sums_and_counts = np.array([[sum(values), len(values)] for values in logged], np.float64)
         totals = comm.allreduce(sums_and_counts).tolist()
@@ -137,6 +153,7 @@ def _as_float(name: str, value: Any) -> float:
     """Return a number, or the one element of an array of any library."""
     try:
         number = to_host(value).item() if hasattr(value, "item") else value
+        # float() would also accept a string such as "1.5".
         if not isinstance(number, (str, bytes)):
             return float(number)
     except (TypeError, ValueError, RuntimeError, OverflowError):

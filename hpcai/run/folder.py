@@ -1,4 +1,9 @@
-"""A run's folder: its files and checkpoints, what it resumes, and where old files are moved."""
+"""A run's folder: its files and checkpoints, what it resumes, and where old files are moved.
+
+A run's *origin* is the checkpoint that `resume` names by a path or URL. To *set aside* files is to
+move them into a new directory previous-N. They are not deleted, so that a mistaken start loses no
+work.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +42,7 @@ RUN_FILES = (
     "tensorboard",
     "report.html",
 )
-"""The names of the files and folders that every run may have in its folder."""
+"""What a fresh run sets aside. Any other file in the folder may be the user's, and stays."""
 
 
 class RunFolder(NamedTuple):
@@ -61,10 +66,15 @@ class RunFolder(NamedTuple):
     @property
     def location(self) -> str | Path:
         """The folder or URL of the checkpoints."""
+        # Joined as a string, since Path would collapse the "//" of a URL.
         return self.checkpoint_dir or f"{str(self.run_dir).rstrip('/')}/checkpoints"
 
     def local_folders(self) -> list[Path]:
-        """Return the local folders that the run writes into and locks."""
+        """Return the local folders that the run writes into and locks.
+
+        The checkpoints' folder is locked separately, since runs with different run_dirs may name
+        the same checkpoint_dir.
+        """
         return [
             folder for folder in (self.path, storage.local(self.location)) if folder is not None
         ]
@@ -85,6 +95,8 @@ class RunFolder(NamedTuple):
     def newest(self) -> CheckpointReader | None:
         """Open the checkpoint that the run resumes, on one rank; None if all are broken.
 
+        This is a silent look ahead, for decisions that precede `read`, such as the trainer's plan.
+
         Raises: UnreadableCheckpoint.
         """
         if self.resume == "never":
@@ -95,11 +107,15 @@ class RunFolder(NamedTuple):
         except BrokenCheckpoint:  # `read` reports it later
             return None
         except OSError as error:
+            # An I/O error may pass, so it must not be mistaken for "no checkpoint".
             raise UnreadableCheckpoint(f"checkpoints cannot be listed: {error}") from None
 
     @property
     def origin(self) -> str:
-        """The absolute path or the URL that `resume` names; "" if it names none."""
+        """The absolute path or the URL that `resume` names; "" if it names none.
+
+        Checkpoints record the origin, so that `after_restart` recognizes a run that began there.
+        """
         if self.resume in ("auto", "never"):
             return ""
         path = storage.local(self.resume)
@@ -108,7 +124,9 @@ class RunFolder(NamedTuple):
     def after_restart(self) -> RunFolder:
         """Return this folder, with resume="auto" if its run began at `origin` and is under way.
 
-        A requeued job has the same arguments. After its end or a NaN a run does go back. On rank 0.
+        A requeued job has the same arguments, and would otherwise go back to the origin and lose
+        its progress in every allocation. But if the run has finished or got a NaN, the user means
+        to go back, so `resume` stays. On rank 0.
         """
         continuing = self._replace(resume="auto")
         newest = continuing.newest() if self.origin else None
@@ -129,7 +147,7 @@ class RunFolder(NamedTuple):
     def prepare(self, comm: Communicator) -> Store:
         """Check that checkpoints can be written, remove incomplete ones, and return the store.
 
-        Collective.
+        A read-only store thus fails at the start, and not at the first checkpoint. Collective.
 
         Raises: CheckpointError or OSError, on all ranks.
         """
@@ -141,6 +159,8 @@ class RunFolder(NamedTuple):
                 store.discard()  # first, since these files may fill the disk
                 store.probe()
             except OSError as error:
+                # A resumed run can make room by deleting an older checkpoint. The newest must stay,
+                # so that takes at least two.
                 if lacks_room(error) and self.resume != "never" and len(store.names()) > 1:
                     log.warn(f"There is no room in {self.location}. {FULL_DISK_WARNING}")
                     return
@@ -154,7 +174,10 @@ class RunFolder(NamedTuple):
         return store
 
     def require_checkpoint(self) -> None:
-        """Raise CheckpointError if `resume` is a path without a checkpoint."""
+        """Raise CheckpointError if `resume` is a path without a checkpoint.
+
+        Checked at the start, so that a mistyped path fails before the data and the model load.
+        """
         if self.resume in ("auto", "never"):
             return
         store, name = self.resumed()
@@ -167,6 +190,7 @@ class RunFolder(NamedTuple):
 
     def require_free(self) -> None:
         """Raise CheckpointError if a fresh run would mix its checkpoints with another run's."""
+        # Checkpoints within run_dir need no check, since `set_aside` moves them.
         if self.checkpoint_dir and self.open_store().names():
             raise CheckpointError(
                 f"{self.checkpoint_dir} has checkpoints of an earlier run; continue that run with "
@@ -186,6 +210,8 @@ class RunFolder(NamedTuple):
         store, name = comm.on_root(self.resumed)
         try:
             return finding.search(store, name, read, comm)
+        # Each kind of error needs different advice. Only a broken checkpoint is known to be lost,
+        # so only then does the message suggest starting afresh.
         except NewerCheckpoint as error:
             raise CheckpointError(f"{error}, or give an older checkpoint with --resume") from None
         except UnreadableCheckpoint as error:
@@ -205,13 +231,18 @@ class RunFolder(NamedTuple):
         """
         if self.path is not None:
             return _set_aside(self.path, names)
+        # A URL holds only checkpoints.
         store = self.open_store()
         if checkpoints := store.names():
             store.set_aside(checkpoints)
         return bool(checkpoints)
 
     def set_aside_leftovers(self, names: Sequence[str]) -> None:
-        """Move these files from the local folders, unless the run has a checkpoint. On rank 0."""
+        """Move these files from the local folders, unless the run has a checkpoint. On rank 0.
+
+        A job that died before its first checkpoint may have left the tokenizer files of another
+        model, which readers of checkpoints would take for this run's.
+        """
         for folder in self.local_folders():
             present = [name for name in names if (folder / name).exists()]
             if present and not self.open_store().names():
@@ -252,9 +283,13 @@ def leave_branch(store: Store, step: int) -> None:
 def _set_aside(folder: Path, names: Iterable[str]) -> bool:
     """Move the named files except locks; return whether there were any.
 
-    A link's target stays on its file system.
+    A lock file stays because this run holds it: a second run could lock a new file in its place.
+    Checkpoints behind a symbolic link are set aside within the link's target, so that they stay on
+    their file system and the link keeps working.
     """
     present = [folder / name for name in names if (folder / name).exists()]
+    # Taking the lock has already created the checkpoints' folder, which is no sign of an earlier
+    # run.
     present = [path for path in present if not path.is_dir() or _has_files(path)]
     previous = folder / naming.next_previous(path.name for path in folder.iterdir())
     for path in present:
@@ -266,7 +301,7 @@ def _set_aside(folder: Path, names: Iterable[str]) -> bool:
             path.rename(previous / path.name)
             continue
         (previous / path.name).mkdir()
-        # Move the newest first, as LocalStore.set_aside does.
+        # Newest first, as in LocalStore.set_aside: after a kill, no newer one is found.
         for child in sorted(path.iterdir(), reverse=True):
             if child.name != lock.NAME:
                 child.rename(previous / path.name / child.name)

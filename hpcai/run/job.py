@@ -1,6 +1,11 @@
 """`Job`: the folder, lock, signals, checkpoints and events of anything that runs for long.
 
-Its clients are `Run`, hpcai.train, hpcai.rl and hpcai.recommend. See docs/notes/training.md.
+Its *clients* are `Run`, hpcai.train, hpcai.rl and hpcai.recommend. See docs/notes/training.md.
+
+A *start* is one execution of the program, fresh or resumed. *Votes* are flags that each rank sets,
+as after a signal, and that every step sums, so that all ranks act after the same step (see
+queue/signals.py). A checkpoint that only the clock or a signal asked for has a *mark*, so that it
+does not displace those that the user keeps (see checkpoint/retention.py).
 """
 
 from __future__ import annotations
@@ -50,7 +55,10 @@ _FLAG = re.compile(
     r"(?<![\w/-])--(run-dir|checkpoint-dir|keep-checkpoints|resume|tensorboard|metrics-[a-z]+)"
     r"(?: (auto|never))?\b"
 )
-"""Flags in error messages, which are respelled as keywords unless the run is a command's."""
+"""Flags in error messages, which are respelled as keywords unless the run is a command's.
+
+The same messages serve commands and `Run`, whose users type run_dir= and not --run-dir.
+"""
 
 
 class Job:
@@ -64,7 +72,8 @@ class Job:
         source: where the checkpoint to resume lies. A restarted job goes on from its own.
         state, new_line: what checkpoints hold, and what makes the progress line. The client sets
             both.
-        saved_step, reported_step: those of the last checkpoint that was begun, and completed.
+        saved_step: the step of the last checkpoint that was begun.
+        reported_step: the step of the last checkpoint that is known to be complete.
         is_concluded: whether the last step is done, with its checkpoint.
     """
 
@@ -80,6 +89,7 @@ class Job:
             self._signals = signals.with_sites(self.settings.signals)
             self.folder = folder_of(settings.run_dir, settings.checkpoint_dir, settings.resume)
         self.path = None if self.folder is None else self.folder.path
+        # A run that writes nothing may still read a checkpoint, for evaluation.
         self.source = self.folder or RunFolder("", resume=os.fspath(settings.resume))
         self.origin = self.source.origin
         self.locks = Locks([] if self.folder is None else self.folder.local_folders())
@@ -103,18 +113,26 @@ class Job:
         """Lock the folder, record signals, and check that it can be written. Collective."""
         comm = self.comm
         settings = self.settings
-        timeouts.extend_waits(torch_groups.longest_timeout_s())  # also without hpcai.torch
+        # NCCL's calls only queue work, so a late rank is met in hpcai's next collective. That wait
+        # must last as long as PyTorch's groups allow, also in a program without hpcai.torch.
+        timeouts.extend_waits(torch_groups.longest_timeout_s())
         with contextlib.closing(self.locks), contextlib.ExitStack() as stack:
             stack.callback(self._release)
             with self.errors_of_all_ranks():
                 locations = {} if self.folder is None else self.folder._asdict()
                 self.require_same_call("with Run(...)", **locations, **settings.shared())
                 if self.folder is not None:
+                    # Before the lock, since a signal may come during the wait for it.
                     stack.enter_context(signals.recording(self._signals))
                     if not self._requeue.may_start():
+                        # The allocation is ending, and a sweep has caught the last run's Preempted.
+                        # No second signal will come, so this run must stop by itself.
                         signals.repeat_last()
+                    # All ranks get the token, since any may become rank 0 after a failure. The wait
+                    # for the lock may outlast the timeout of collectives.
                     self.locks.token = comm.on_root(self._lock, slow=True)
                     if self.origin:
+                        # Under the lock, since the last holder may have saved a newer checkpoint.
                         self.source = comm.on_root(self.folder.after_restart)
                     store = self.source.prepare(comm)
                     self.saver = Saver(comm, store, settings.keep_checkpoints, self.votes)
@@ -128,10 +146,12 @@ class Job:
                 except BaseException as error:
                     if isinstance(error, Preempted):
                         self._requeue.conclude(error)
-                    # Not after a stall or a failure, whose frames keep the buffers of messages.
+                    # Not after a stall or a failed rank: those frames keep buffers alive into which
+                    # a late message may still arrive.
                     if isinstance(error, Preempted | CheckpointError | DataError | UsageError):
                         _clear_own_frames(error)
                     if self.saver is not None:
+                        # An error may be on this rank only, so nothing collective may follow.
                         self.saver.abandon()
                     raise
             if self.folder is not None:
@@ -150,6 +170,7 @@ class Job:
         step, result = found
         self.has_resumed = True
         if self.folder is not None:
+            # A run without a folder only evaluates, which says nothing of the job's progress.
             self._requeue.begin(step, has_own_checkpoint=not self.source.origin)
         self.step = self.saved_step = self.reported_step = step
         return result
@@ -159,6 +180,7 @@ class Job:
 
         `remark` is appended to the line that announces a resume.
         """
+        # Later checkpoints are set aside and not deleted, so their metrics are kept too.
         names = self.saver.store.names() if self.saver is not None and self.has_resumed else []
         goes_back = any(naming.step_of(name) > self.step for name in names)
         self._open_events(must_write=True, goes_back=goes_back)
@@ -170,7 +192,8 @@ class Job:
     def _open_events(self, must_write: bool, goes_back: bool = False) -> None:
         """Open the metrics file, the progress line and the sinks, on rank 0.
 
-        With `must_write` a metrics file that cannot be opened is an OSError, else a warning.
+        With `must_write` a metrics file that cannot be opened is an OSError, else a warning. A
+        start can fail at no cost, but a recovery should not end the training over its metrics.
         """
         line = None if self.settings.monitoring.quiet else self.new_line()
         about = {
@@ -179,6 +202,7 @@ class Job:
             "machine": machine(),
             "mpi": self.comm.transport.describe(),
         }
+        # `hpcai report` finds the metrics by this entry, or by the client's options.
         if self.settings.monitoring.metrics_file is not None and "metrics_file" not in self.options:
             about["metrics_file"] = os.path.abspath(self.settings.monitoring.metrics_file)
         self.events.open(about | {"options": self.options}, line, must_write, goes_back)
@@ -192,24 +216,32 @@ class Job:
             self.saver.require_possible(self.state, self.step, count)
 
     def leave_branch(self) -> None:
-        """Before the first step, set aside the checkpoints of later steps. Collective."""
+        """Before the first step, set aside the checkpoints of later steps. Collective.
+
+        The next resume would otherwise prefer them to the checkpoints that this start writes.
+        """
         if self.saver is not None:
             self.comm.on_root(partial(leave_branch, self.saver.store, self.step), slow=True)
 
     @contextlib.contextmanager
     def voting(self) -> Iterator[None]:
         """Within this context a signal casts this rank's vote to leave."""
+        # Without a folder there is nothing to save, so signals keep their usual meaning.
         if self.folder is None:
             yield
             return
-        # The program may have taken one of the site's signals since the run's start.
+        # The program may have set a handler for one of the site's signals since the run's start.
+        # hpcai only borrows those signals, so that handler stays.
         chosen = self.settings.signals
         names = [name for name in self._signals if name in chosen or not signals.is_taken(name)]
         with signals.voting(self.votes, names, self.comm.rank == 0):
             yield
 
     def advance(self, step: int, summed_votes: Sequence[float] | Array) -> None:
-        """Note that `step` steps are done, and the sums of all ranks' votes in the last of them."""
+        """Note that `step` steps are done, and the sums of all ranks' votes in the last of them.
+
+        For the trainer, which sums the votes with its loss and so does not use `Steps`.
+        """
         self.step = step
         self.summed_votes = summed_votes
 
@@ -218,6 +250,7 @@ class Job:
 
         Collective.
         """
+        # Only the votes tell all ranks how far the background threads have got.
         if self.saver is not None and self.saver.in_flight:
             self.saver.process_votes(self.summed_votes)
         self.report_checkpoint()
@@ -226,12 +259,13 @@ class Job:
         """Begin a checkpoint if one is due, and complete it after the last step or a signal.
 
         `checkpoint` says whether one is due, and `last` whether this step was the last. `timed`
-        says whether the clock asks for one; if only it does, see retention.TIMED. A second call
-        does nothing. Collective.
+        says whether the clock asks for one; if only the clock does, the checkpoint gets a mark. A
+        second call for the same step saves nothing again. Collective.
 
         Raises: Preempted if a signal asked for it; CheckpointError if the last checkpoint cannot be
             written.
         """
+        # After the last step a signal is ignored, since a requeue would find nothing left to do.
         preempted = None if last else signals.check(self.summed_votes, self.step)
         self.is_concluded = last
         if self.saver is None:
@@ -239,6 +273,7 @@ class Job:
         self._requeue.begin(0)  # unless it has resumed
         is_asked = checkpoint or last
         if (is_asked or timed or preempted) and self.saved_step < self.step:
+            # A resume does not repeat these steps, so their metrics must be in the file first.
             self.events.flush()
             if is_asked:
                 self.saver.save(self.state, self.step)
@@ -254,15 +289,20 @@ class Job:
             self.saver.close()
             self.report_checkpoint()
         if preempted is not None:
+            # Unlike `close`, `finish` does not raise: the job must be requeued even if this
+            # checkpoint fails.
             failure = self.saver.finish()
             if failure:  # it was reported already, and older checkpoints remain
                 preempted = signals.check(self.summed_votes, self.step, written=False) or preempted
             self.report_checkpoint()
+            # The signal came from --check-resume, which trains on to have steps to compare with.
             if signals.end_rehearsal():
                 self.votes[signals.LEAVE] = 0
                 self.summed_votes = [*self.summed_votes]
                 self.summed_votes[signals.LEAVE] = 0
                 return
+            # The exit handler needs these to print one line, and to tell whether all ranks of the
+            # job leave or only this run's.
             preempted.run_rank = self.comm.rank
             preempted.run_size = self.comm.size
             raise preempted
@@ -271,7 +311,8 @@ class Job:
     def joining(self, token: str, step: int) -> Iterator[Job]:
         """Take the place of `opened` on a rank that joins running ranks.
 
-        `token` is the token of their locks.
+        The running ranks have already locked and checked the folder, and would not join the
+        collectives of `opened`. `token` identifies their locks, in case this rank becomes rank 0.
         """
         assert self.folder is not None
         self.locks.token = token
@@ -294,7 +335,9 @@ class Job:
         """
         self.comm = self.events.comm = comm
         self.step = step
-        self.saved_step = 0  # all write a checkpoint that is due now, unless it exists
+        # The failure may have interrupted a save on some ranks only. So all ranks forget it, and
+        # save again if a checkpoint is due; the saver skips one that is complete.
+        self.saved_step = 0
         self._saved_with_mark = False
         self.is_concluded = False
         if self.saver is not None:
@@ -324,7 +367,10 @@ class Job:
         self.events.emit("recovery", self.step, record)
 
     def announce_recovery(self, remark: str = "") -> None:
-        """Print a line about the last recovery."""
+        """Print a line about the last recovery.
+
+        A timeout starts a recovery too, so there may be no lost rank to name.
+        """
         record = self.recoveries[-1]
         if record["lost"]:
             failed = f"{name_ranks(record['lost'])} of {record['of']} failed"
@@ -337,7 +383,10 @@ class Job:
         )
 
     def report_checkpoint(self) -> None:
-        """Report the last complete checkpoint, if it is new."""
+        """Report the last complete checkpoint, if it is new.
+
+        The batch job's record gets it too, since a job is requeued only while it makes progress.
+        """
         if self.saver is not None and self.saver.durable > self.reported_step:
             self.reported_step = self.saver.durable
             self.events.emit("checkpoint", self.step, {"saved": self.reported_step})
@@ -345,7 +394,10 @@ class Job:
             self._requeue.note_checkpoint(self.reported_step, path)
 
     def require_same_call(self, call: str, **values: Any) -> None:
-        """Raise UsageError unless all ranks make this call, with these values. Collective."""
+        """Raise UsageError unless all ranks make this call, with these values. Collective.
+
+        A call that only some ranks make is then an error that names it, and not a deadlock.
+        """
         self.comm.require_same(
             "all ranks must use a run in the same way", **{"the run's next call": call}, **values
         )
@@ -359,6 +411,8 @@ class Job:
         try:
             yield
         except HpcaiError as error:
+            # Other ranks may not have noticed a stall or a failure, and ranks outside this run's
+            # communicator know nothing of the error.
             may_be_local = isinstance(error, (StallError, RankFailed))
             error.everywhere = not may_be_local and job.has_all(self.comm)
             if not self.settings.as_command and error.args:
@@ -373,15 +427,16 @@ class Job:
             self.saver.release()
 
     def _lock(self) -> str:
+        """Take the locks on rank 0, and return their token for `on_root` to broadcast."""
         self.locks.take()
         return self.locks.token
 
 
 def _clear_own_frames(error: BaseException) -> None:
-    """Drop the variables of hpcai's functions that an error has left.
+    """Clear the local variables of hpcai's frames in an error's traceback.
 
-    A function that relays an error between ranks has it in a variable. That is a reference cycle
-    with the traceback, which would keep the program's frames and models alive.
+    A function that relays an error between ranks holds the error in a variable. That makes a
+    reference cycle with the traceback, which would keep the program's frames and models alive.
     """
     for frame, _ in traceback.walk_tb(error.__traceback__):
         if frame.f_globals.get("__name__", "").startswith("hpcai."):

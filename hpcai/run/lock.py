@@ -1,6 +1,8 @@
 """A lock that allows one run at a time in a folder.
 
-The lock is released if its holder dies, also on NFS, and names its holder.
+Two runs in one folder would overwrite each other's checkpoints. The lock is released if its holder
+dies, also on NFS, so a killed job leaves no stale lock. The lock file names the holder, for the
+message of a run that is refused.
 
 The lock is a record lock (fcntl) on the file .lock. That file is deleted only if the run wrote
 nothing else into the folder, as when the run was refused; a run that has locked the deleted file
@@ -34,7 +36,10 @@ from hpcai.errors import FolderTaken, UsageError
 NAME = ".lock"
 
 TOKENS = "tokenized"
-"""The one folder that a run writes without the lock, and removes by itself if it is refused."""
+"""The folder of tokenized text, which the trainer writes before it has the lock.
+
+A refused run removes this folder by itself, so it does not count as a use of the run's folder.
+"""
 
 PATIENCE_S = 5.0
 """How long a run waits for a folder, since an earlier run may still write its last checkpoint."""
@@ -46,21 +51,24 @@ Nobody watches it, and an NFS server releases the lock of a lost node only after
 """
 
 ANNOUNCE_AFTER_S = 1.0
+"""A shorter wait gets no notice. A longer one would look like a hang without it."""
+
 PAUSE_S = 0.1
 BACKGROUND_PAUSE_S = 1.0
 """The pauses between attempts to lock: while the run waits, and in the thread of `take_over`."""
 
 MAX_BYTES = 4096
-"""The most bytes of a lock file that are read."""
+"""The most bytes of a lock file that are read, since the file may have any content."""
 
 MAX_DESCRIPTION_CHARACTERS = 300
 
+# POSIX allows either error for a lock that another process holds.
 LOCK_HELD_ERRORS = (errno.EACCES, errno.EAGAIN)
 LOCKS_UNSUPPORTED_ERRORS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL, 524)
 """524 is the kernel's own ENOTSUPP, with which Cray's DVS answers."""
 
 Key = tuple[int, int]
-"""A file's device and inode."""
+"""A file's device and inode, which identify it under any path or link."""
 
 
 class _HeldFile(NamedTuple):
@@ -68,6 +76,8 @@ class _HeldFile(NamedTuple):
     pid: int
 
 
+# The lock files that this process holds. fcntl never refuses a process its own lock, so only this
+# table keeps a second run in the same process out.
 _held: dict[Key, _HeldFile] = {}
 _held_mutex = threading.Lock()
 
@@ -75,7 +85,8 @@ _held_mutex = threading.Lock()
 class Locks:
     """The locks of one run, taken by its rank 0.
 
-    `token` identifies the run, so that its ranks recognize each other's locks.
+    `token` identifies the run, so that a new rank 0 can tell its failed predecessor's lock from
+    the lock of another run.
     """
 
     def __init__(self, folders: Sequence[Path], token: str = ""):
@@ -93,6 +104,7 @@ class Locks:
         start_time = time.monotonic()
         announced = False
         patience_s = patience() if patience_s is None else patience_s
+        # Poll, since a blocking lockf has no time limit.
         while (reason := self._try_lock_all()) is not None:
             waited_s = time.monotonic() - start_time
             if waited_s >= patience_s:
@@ -114,6 +126,7 @@ class Locks:
         Raises: FolderTaken if another run has taken a lock; the new rank 0 then ends this run.
         """
         try:
+            # Do not wait: the other ranks are ready to train.
             self.take(0.0)
         except FolderTaken:
             if any(token_of(folder) not in ("", self.token) for folder in self.folders):
@@ -131,6 +144,7 @@ class Locks:
     def close(self) -> None:
         """Release all held locks. May be called again."""
         with _held_mutex:
+            # Also stops the thread of `take_over`, which must not lock after the run's end.
             self._released = True
             self._release_all()
 
@@ -138,17 +152,22 @@ class Locks:
         """Release the held locks, and delete lock files and new folders that stayed unused."""
         while self._locked:
             key, created = self._locked.popitem()
+            # Delete while the lock is still held; later the file might be another run's lock.
             if created:
                 _remove_unused(created)
             os.close(_held.pop(key).handle)
 
     def _retry_until_locked(self) -> None:
+        """Try in the background until the file server has dropped the lost node's lock."""
         with contextlib.suppress(OSError, UsageError):
             while not self._released and self._try_lock_all() is not None:
                 time.sleep(BACKGROUND_PAUSE_S)
 
     def _try_lock_all(self) -> str | None:
-        """Take all locks and return None; or take none and return the reason."""
+        """Take all locks and return None; or take none and return the reason.
+
+        Two runs that each kept one of two folders would block each other.
+        """
         with _held_mutex:
             for folder in self.folders:
                 reason = None if self._released else self._try_lock(folder)
@@ -161,10 +180,12 @@ class Locks:
         """Lock one folder and return None, or return why it cannot be locked now."""
         created = _make_folder(folder)
         path = folder / NAME
+        # Look before opening, since closing a second descriptor would release this process's lock.
         with contextlib.suppress(FileNotFoundError):
             key = _file_key(path.lstat())
             if key in self._locked:  # the same folder under another name
                 return None
+            # A forked child inherits `_held`, but not the locks.
             if key in _held and _held[key].pid == os.getpid():
                 return f"{folder} is in use by another run in this process; give another --run-dir"
         try:
@@ -189,6 +210,7 @@ class Locks:
                 raise UsageError(
                     f"{folder} cannot be locked: {error.strerror}; give another --run-dir"
                 ) from None
+            # Some parallel file systems have no locks, and runs must still work there.
             log.warn(
                 f"The directory {folder} cannot be locked ({error.strerror or error}). A second "
                 "run in it could overwrite this run's checkpoints. Give each run its own "
@@ -207,6 +229,8 @@ class Locks:
 
 def _make_folder(folder: Path) -> list[Path]:
     """Create a run's folder; return the folders that were created, innermost first.
+
+    The list lets a run that writes nothing remove those folders again.
 
     Raises: UsageError.
     """
@@ -229,7 +253,8 @@ def _make_folder(folder: Path) -> list[Path]:
 def _remove_unused(created: list[Path]) -> None:
     """Delete a lock file and the folders created for it, if its folder has nothing else.
 
-    `created` has the lock file, then these folders, innermost first.
+    A run that is refused, as for a wrong option, then leaves no empty folder behind. `created` has
+    the lock file, then these folders, innermost first.
     """
     lock_file, *folders = created
     with contextlib.suppress(OSError):
@@ -240,14 +265,14 @@ def _remove_unused(created: list[Path]) -> None:
 
 
 def patience() -> float:
-    """Return how many seconds a run waits for a folder here."""
+    """Return how many seconds a run waits for a folder; see PATIENCE_IN_JOB_S."""
     return PATIENCE_IN_JOB_S if batch_job().id else PATIENCE_S
 
 
 def token_of(folder: Path) -> str:
     """Return the token of the run that holds the folder or held it last; empty if none can be read.
 
-    A process that holds the folder must not call this.
+    A process that holds the folder must not call this, since closing the file releases the lock.
     """
     try:
         handle = _open(folder / NAME, os.O_RDONLY)
@@ -273,12 +298,15 @@ def describe_holder(text: bytes) -> str:
     description = (
         f"process {holder.get('pid')} on {holder.get('host')}{job}, since {holder.get('since')}"
     )
+    # The file may have any content, which must not put control characters on the user's terminal.
     printable = "".join(character if character.isprintable() else "?" for character in description)
     return printable[:MAX_DESCRIPTION_CHARACTERS]
 
 
 def _open(path: Path, access: int = os.O_RDWR | os.O_CREAT) -> int:
     """Open a lock file, following no link; return its descriptor. Raises: UsageError, OSError."""
+    # O_NOFOLLOW: the file gets overwritten, which would damage a link's target. O_NONBLOCK: opening
+    # a FIFO in its place would hang.
     handle = os.open(path, access | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666)
     if not stat.S_ISREG(os.fstat(handle).st_mode):
         os.close(handle)
@@ -301,10 +329,15 @@ def _write_holder(handle: int, token: str) -> None:
     text = strict_json.dumps(holder).encode() + b"\n"
     with contextlib.suppress(OSError):  # on a full disk the lock still holds
         os.pwrite(handle, text, 0)
+        # An earlier holder's text may have been longer.
         os.ftruncate(handle, len(text))
 
 
 def _parse_holder(text: bytes) -> dict[str, Any]:
+    """Return a lock file's fields; none if it is damaged, since its text only informs.
+
+    Deeply nested JSON raises RecursionError.
+    """
     try:
         holder = json.loads(text)
     except (ValueError, RecursionError):
@@ -317,7 +350,10 @@ def _file_key(status: os.stat_result) -> Key:
 
 
 def _still_names(path: Path, key: Key) -> bool:
-    """Return whether the path still names the file with this key."""
+    """Return whether the path still names the file with this key.
+
+    The last holder may delete the file between this run's `open` and `lockf`.
+    """
     with contextlib.suppress(FileNotFoundError):
         return _file_key(path.lstat()) == key
     return False

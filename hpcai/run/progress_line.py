@@ -16,10 +16,10 @@ from hpcai.common.output import ignoring_write_errors
 from hpcai.common.text import duration
 
 REDRAW_S = 0.1
-"""The seconds between two updates of the line on a terminal."""
+"""The seconds between two updates on a terminal. Drawing in every step would slow short steps."""
 
 LINE_S = 10.0
-"""The seconds between two lines if there is no terminal."""
+"""The seconds between two lines without a terminal. It is long, since each line stays in a log."""
 
 LAUNCHER_NAMES = ("mpirun", "mpiexec", "prterun", "orterun", "srun")
 
@@ -56,7 +56,8 @@ class ProgressLine:
     def show(self, step: int, values: Mapping[str, float], rate: Callable[[], float]) -> None:
         """Show the progress after step number `step` (from 1), if the next update is due.
 
-        `rate()` returns the units per second.
+        `rate()` returns the units per second. It is a function so that steps which draw nothing do
+        not pay for computing the rate.
         """
         now = perf_counter()
         if self._first is None:
@@ -69,22 +70,29 @@ class ProgressLine:
         if self.terminal is None:
             self._write(GAP.join(parts))
         else:
+            # The width is read at each update, since the user may resize the terminal.
             fraction_done = step / self.steps if self.steps else None
             self._write(fit_line(parts, fraction_done, columns(self.terminal)))
         self.drawn = now
 
     def print(self, text: str) -> None:
-        """Print a permanent line, which is not redrawn."""
+        """Print a permanent line in place of the progress line, so that the two do not mix."""
         self._write(text, permanent=True)
 
     def close(self) -> None:
-        """Erase the progress line."""
+        """Erase the progress line, so that later output starts on a clean line.
+
+        The next update draws the line again.
+        """
         if self.is_visible:
             self._write("")
             self.is_visible = False
 
     def _parts(self, step: int, values: Mapping[str, float], rate: float, now: float) -> list[str]:
-        """Return the fields of the progress line: epoch, step, values, time left and rate."""
+        """Return the fields of the progress line: epoch, step, values, time left and rate.
+
+        A narrow terminal drops fields from the end, so the most important come first.
+        """
         assert self._first is not None
         first_step, first_time = self._first
         parts = []
@@ -97,9 +105,11 @@ class ProgressLine:
         if self.steps:
             time_left = "--:--"
             if step != first_step:
+                # Only this start's steps count, since a resume did not spend time on the others.
                 step_s = (now - first_time) / (step - first_step)
                 time_left = duration(step_s * (self.steps - step))
             parts.append(f"{time_left} left")
+        # Slow steps need decimals, or their rate would show as 0.
         rate_text = f"{rate:,.0f}" if rate >= 10 else f"{rate:.2g}"
         parts.append(f"{rate_text} {self.unit}/s")
         return parts
@@ -113,6 +123,7 @@ class ProgressLine:
             if permanent:
                 text += "\n"
             self.is_visible = not permanent
+        # A closed pipe or a full disk under the log must not end the training.
         with ignoring_write_errors("stderr"):
             sys.stderr.write(text)
             sys.stderr.flush()
@@ -129,6 +140,7 @@ def fit_line(parts: Sequence[str], done: float | None, width: int) -> str:
     'epoch 1/2  step 25/100'
     """
     shown = list(parts)
+    # A line that fills the last column may wrap, and "\r" returns only within one row.
     available = width - 1
     while len(shown) > 1 and len(GAP.join(shown)) > available:
         shown.pop()
@@ -152,6 +164,7 @@ def terminal() -> int | str | None:
     if not launch().name:
         return sys.stderr.fileno() if sys.stderr.isatty() else None
     try:
+        # With a launcher on another node the id is 0, which /proc lacks: then there is no terminal.
         path = f"/proc/{_launcher_pid()}/fd/2"
         return path if os.readlink(path).startswith(("/dev/pts/", "/dev/tty")) else None
     except OSError:
@@ -159,10 +172,14 @@ def terminal() -> int | str | None:
 
 
 def columns(terminal: int | str) -> int:
-    """Return the terminal's width in columns."""
+    """Return the terminal's width in columns.
+
+    Some terminals report a width of 0, and a terminal may be gone. Both get DEFAULT_COLUMNS.
+    """
     try:
         if isinstance(terminal, int):
             return os.get_terminal_size(terminal).columns or DEFAULT_COLUMNS
+        # The launcher's terminal must not become this rank's controlling one, nor block the open.
         handle = os.open(terminal, os.O_RDONLY | os.O_NOCTTY | os.O_NONBLOCK)
         try:
             return os.get_terminal_size(handle).columns or DEFAULT_COLUMNS
@@ -175,7 +192,8 @@ def columns(terminal: int | str) -> int:
 def _launcher_pid() -> int:
     """Return the process id of this rank's topmost launcher; 0 if that runs on another node.
 
-    The launcher's helper processes on this node may be between the launcher and the ranks.
+    The launcher's helper processes on this node may be between the launcher and the ranks. Only the
+    topmost process has the stderr that the user has given to the command.
     """
     for pid in reversed(processes.ancestors(os.getppid())):
         if pid > 1 and processes.name(pid).startswith(LAUNCHER_NAMES):
@@ -185,6 +203,8 @@ def _launcher_pid() -> int:
 
 def _format_value(value: float) -> str:
     """Format a logged value: a large count as an integer, else with 4 decimals or an exponent."""
+    # Means are floats even for counts. A small whole value may be a measurement, such as an
+    # accuracy of 1, and keeps its decimals.
     if 100 <= abs(value) < 1e15 and value == int(value):
         return f"{value:,.0f}"
     if value == 0 or 1e-3 <= abs(value) < 1e6:

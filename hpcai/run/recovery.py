@@ -1,5 +1,9 @@
 """Recovery from failed ranks, under ULFM (see comm/jobs/rank_failure.py).
 
+ULFM is MPI's extension for fault tolerance. To *shrink* is to make a communicator of the surviving
+ranks. *Spare* ranks wait to replace failed ones, and do not train. A *stall* is a timeout; it
+starts a recovery too, since a frozen rank looks the same as a slow one.
+
 `survive` retries, and `regroup` shrinks. `Run.repeat`, the trainer and Horovod's elastic functions
 differ only in the state that they rebuild.
 """
@@ -31,13 +35,13 @@ T = TypeVar("T")
 def survive(membership: Membership, work: Callable[[], T], recover: Callable[[], None]) -> T:
     """Return the result of `work`.
 
-    Whenever a rank fails in it, call `recover` and then `work` again.
+    Whenever a rank fails during `work`, call `recover` and then `work` again.
     """
     while True:
         try:
             return work()
         except RankFailed as error:
-            # Its frames keep arrays alive into which a late message may still arrive.
+            # The error's frames keep arrays alive into which a late message may still arrive.
             membership.given_up.append(error)
             recover()
 
@@ -51,8 +55,8 @@ def regroup(
 
     Args:
         rebuild: is called again, with fewer ranks, if another rank fails in it.
-        finish: takes its result once all ranks have theirs. It returns False on all ranks if
-            another rank has failed since; then all begins again.
+        finish: takes the result of `rebuild` once all ranks have one. It returns False on all ranks
+            if another rank has failed since; then the regrouping begins again.
     Raises: the RanksLost or NonFiniteError of `rebuild`, after which the survivors are the job.
     """
 
@@ -63,6 +67,7 @@ def regroup(
         try:
             return rebuild(comm)
         except (RanksLost, NonFiniteError):
+            # The program ends with this error, and its exit must not wait for the failed ranks.
             job.adopt(comm)
             # spare ranks receive no message, and end when no training rank is left
             membership.spares = 0
@@ -76,26 +81,40 @@ def regroup(
 
 
 def shrink_until_done(membership: Membership, work: Callable[[], T]) -> T:
-    """Leave out the failed ranks and call `work`, until no rank fails in it. Collective."""
+    """Leave out the failed ranks and call `work`, until no rank fails in it. Collective.
+
+    Ranks do not see a failure at the same time, so they vote on whether `work` has succeeded.
+    """
     while True:
         membership.shrink()
         if outcome := run_and_agree(membership.world, work, membership.given_up):
+            # The result is in a tuple, since it may be None.
             return outcome[0]
 
 
 def deadline() -> AbstractContextManager[None]:
-    """Return the context that ends a recovery which hangs."""
+    """Return the context that ends a recovery which hangs.
+
+    The job then exits as for lost ranks, so that it is requeued and resumes from a checkpoint.
+    """
     return deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code)
 
 
 def continue_on(comm: Communicator) -> None:
-    """Make these ranks the job, and watch them for stalls."""
+    """Make these ranks the job, and watch them for stalls.
+
+    `hpcai.init()` and the exit would otherwise use a communicator that has failed ranks.
+    """
     job.adopt(comm)
     timeouts.start_watchdog(comm)
 
 
 def require_first_stall(comm: Communicator, step: int, last_stalled: int, setting: str) -> None:
-    """Raise StallError, which names the timeout's setting, if this step has stalled before."""
+    """Raise StallError, which names the timeout's setting, if this step has stalled before.
+
+    One stall may be a passing delay. A second suggests that the step needs more than the timeout,
+    and it would be repeated for ever.
+    """
     if step == last_stalled:
         job.adopt(comm)
         raise StallError(
@@ -115,7 +134,10 @@ def why_unsupported(comm: Communicator, grows: bool = False) -> str:
 
 
 def why_impossible(comm: Communicator) -> str:
-    """Return why these ranks cannot continue as the job without failed ones; empty if they can."""
+    """Return why these ranks cannot continue as the job without failed ones; empty if they can.
+
+    The survivors replace the job's communicator, which a run on only some of its ranks cannot do.
+    """
     return why_unsupported(comm) or ("" if job.has_all(comm) else "expected all ranks of the job")
 
 
@@ -155,7 +177,8 @@ class StepRecovery:
     def survive(self, work: Callable[[], None], recover: Callable[[], None]) -> None:
         """Call `work`, and after each failure of a rank `recover` and then `work` again.
 
-        The work counts as done only if it is done on all ranks.
+        The work counts as done only if it is done on all ranks. Otherwise a rank could return while
+        the others wait for it in a recovery.
         """
 
         def work_on_all() -> None:
@@ -165,7 +188,10 @@ class StepRecovery:
         survive(self.membership, work_on_all, recover)
 
     def before_step(self, step: int) -> None:
-        """Keep a copy of the state after `step` steps, unless there is one."""
+        """Keep a copy of the state after `step` steps, unless there is one.
+
+        A step changes the state in place, and a failure may interrupt it halfway.
+        """
         if self._remembered_step != step:
             self._state.remember()
             self._remembered_step = step
@@ -181,8 +207,10 @@ class StepRecovery:
 
         def restore(comm: Communicator) -> Regrouped:
             """Agree on the latest step that any survivor has ended, and restore its state."""
+            # If another rank fails, the next attempt must not fall behind the step agreed on here.
             nonlocal step, outcome
             survivors = comm.allreduce_object([former.rank], operator.add)
+            # The outcome travels too, since ranks that missed it need its votes and metrics.
             later = partial(max, key=operator.itemgetter(0))
             step, outcome = comm.allreduce_object((step, outcome), later)
             self.before_step(step)  # a rank that has not begun the next step has no copy yet
@@ -191,6 +219,8 @@ class StepRecovery:
             return Regrouped(comm, lost, step, outcome)
 
         regrouped = regroup(self.membership, restore)
+        # The copy belongs to the former ranks, whose shards differ, so the next step makes a new
+        # one.
         self._remembered_step = -1
         continue_on(regrouped.comm)
         if not regrouped.lost:

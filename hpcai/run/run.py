@@ -1,4 +1,12 @@
-"""`Run`: checkpoints, preemption and metrics for a user's own training loop."""
+"""`Run`: checkpoints, preemption and metrics for a user's own training loop.
+
+`Run` checks arguments and delegates: `Job` has the folder and the checkpoints, `Steps` ends each
+step, `Epochs` feeds batches, and `LoopProgram` leads a resumed program back to its checkpoint.
+
+A restart runs the program from its first line. It *catches up* while it passes the loops that were
+finished before the checkpoint. Several methods pass on their caller's frame, since a loop is
+recognized by where the program calls it (loops/call_site.py).
+"""
 
 from __future__ import annotations
 
@@ -105,12 +113,15 @@ class Run:
     def __enter__(self) -> Run:
         """Lock the run's folder, record signals, and check that it can be written. Collective."""
         with self._job.errors_of_all_ranks():
+            # The end of a run releases its state and callbacks, so it cannot be opened again.
             if self._program.entered:
                 raise UsageError(
                     "expected a new Run, got one that was entered before; a new Run resumes from "
                     "its checkpoint"
                 )
+        # Loops are located relative to this `with` statement.
         self._program.entered = call_site.stack_of(sys._getframe(1))
+        # Entered by hand, since the context must stay open until `__exit__`.
         self._running = self._program.running()
         self._running.__enter__()
         self._is_open = True
@@ -126,6 +137,7 @@ class Run:
 
     def __getattr__(self, name: str) -> Any:
         """Return what a Run of version 0.3 had and its Job has now, such as `path`."""
+        # `self._job` would recurse here on an object that has no `_job` yet, as during a copy.
         return getattr(vars(self).get("_job"), name)
 
     @property
@@ -164,6 +176,7 @@ class Run:
 
         So it is true in code between loops that an earlier start has run already.
         """
+        # A program that asks this needs no warning that code between its loops runs again.
         self._program.has_guard = True
         return self._program.loops.is_catching_up
 
@@ -189,6 +202,7 @@ class Run:
         tracked = program.tracked
         # The fast path, for a loop that passes new values of known names in every step.
         if self._steps.is_in_step and state and state.keys() <= tracked.values.keys():
+            # A program that ignored the restored value would now overwrite it unnoticed.
             if program.unread:
                 program.require_read(state)
             for name, value in state.items():
@@ -201,6 +215,7 @@ class Run:
 
     def __getitem__(self, name: str) -> Any:
         """Return the present value of a tracked name. Raises: KeyError."""
+        # The program has taken the restored value, so `track` need not complain of ignoring it.
         self._program.unread.pop(name, None)
         return self._program.tracked.values[name]
 
@@ -218,8 +233,11 @@ class Run:
             CheckpointError; on all ranks.
         Cost: one short all-reduce in each step.
         """
+        # Not a generator, so that wrong arguments fail at the call and not at the first step.
         with self._calling("steps"):
             total = self._begin("steps", total, None, name)
+        # `check` yields nothing. It runs at the first `next`, and so notices if `zip(loader,
+        # run.steps())` has taken a batch before its step, which a resume would skip.
         check = self._program.require_positions(self._program.tracked.loader_positions())
         return itertools.chain(check, self._steps.until(total, total))
 
@@ -240,8 +258,10 @@ class Run:
             items = self.comm.on_all(lambda: epoch_loop.items_of(epochs))
             self._job.require_same_call(f"epochs({len(items)})", name=name)
             _require_name(name)
+        # The counters of plain loops around this call, to warn if a resume is in another round.
         rounds = self._program.rounds_around(sys._getframe(1))
 
+        # The loop is recorded only when the program iterates, which may be later than this call.
         def begin(caller: FrameType) -> Iterator[Any]:
             with self._calling("epochs"):
                 self._steps.require_between_steps("epochs")
@@ -250,6 +270,7 @@ class Run:
             return self._program.each_epoch(record, items, caller)
 
         result = epoch_loop.EpochItems(begin, len(items), sys._getframe(1))
+        # The result holds the caller's frame, which the run's end must release.
         self._program.epoch_items.add(result)
         return result
 
@@ -282,6 +303,7 @@ class Run:
         limit = 1 if epochs is None and steps is None else epochs
         with self._calling("batches"):
             total = self._begin("batches", steps, limit, name, loader, data)
+        # This loop counts its own epochs, even within `run.epochs`.
         if epochs is not None:
             self._epochs.outer_epoch = None
         return self._epochs.batches(self._steps, total)
@@ -329,7 +351,7 @@ class Run:
             total = self._begin("repeat", total, None, None)
         self._steps.repeat(step, total, elastic)
 
-    @eager.function
+    @eager.function  # torch.compile must not trace it, if a compiled step logs
     def log(self, **values: Any) -> None:
         """Report numbers of this step, such as its loss.
 
@@ -344,6 +366,7 @@ class Run:
         """
         if not self._is_open:
             raise _not_open_error("log")
+        # No collective here: the values travel with the all-reduce that ends the step.
         self._steps.exchange.log(values)
 
     def print(self, *values: object) -> None:
@@ -351,12 +374,15 @@ class Run:
 
         Other ranks print nothing. Nor does a resume between the loops that it passes.
         """
+        # An earlier start has printed the lines between finished loops. Lines before the first loop
+        # are printed in every start.
         loops = self._program.loops
         if not (loops.is_catching_up and loops.calls):
             self._job.events.print(*values)
 
     def request_checkpoint(self) -> None:
         """Request a checkpoint after this step. Any rank may call it."""
+        # A checkpoint is collective, so the step's all-reduce first tells all ranks of the request.
         self._steps.exchange.request(exchange.CHECKPOINT)
 
     def request_stop(self) -> None:
@@ -370,20 +396,29 @@ class Run:
 
     @contextlib.contextmanager
     def _calling(self, call: str) -> Iterator[None]:
-        """Enclose a collective call, which needs an open run."""
+        """Enclose a collective call, which needs an open run.
+
+        All ranks make such a call, so all get its errors, and the job prints one line for them.
+        """
         with self._job.errors_of_all_ranks():
             if not self._is_open:
                 raise _not_open_error(call)
             yield
 
     def _begin(self, call: str, total: Any, epochs: Any, name: Any, *feeding: Any) -> int | None:
-        """Check a loop's arguments and begin it. Return the step before which it ends."""
+        """Check a loop's arguments and begin the loop. Return the step before which it ends.
+
+        `feeding` has the loader and the `data` argument of `batches`.
+        """
         has_batches = call == "batches"
+        # Compare first, so that the checks below fail on all ranks or on none.
         self._job.require_same_call(f"{call}({total})", epochs=epochs, name=name)
         limits = {"steps" if has_batches else "total": total, "epochs": epochs}
         require(**{key: (limit, integer()) for key, limit in limits.items() if limit is not None})
         _require_name(name)
         self._steps.require_between_steps(call)
+        # `total` counts the whole run. A program that calls steps(n) in each epoch would otherwise
+        # train only its first epoch, without an error.
         last_end = self._program.last_end()
         if not has_batches and total is not None and total <= last_end:
             raise UsageError(
@@ -391,8 +426,10 @@ class Run:
                 f"call before, got {total:,}; add them up, or for epochs use run.batches(loader, "
                 "epochs)"
             )
+        # Checkpoints store the record as JSON, which takes no numpy integers.
         total, epochs = (None if limit is None else int(limit) for limit in (total, epochs))
         loop = LoopRecord(has_batches, total, epochs, name or None)
+        # Frame 2 is the program's, which has called `steps`, `batches` or `repeat`.
         return self._program.begin(loop, sys._getframe(2), *feeding)
 
 

@@ -1,5 +1,9 @@
 """Asynchronous checkpoints.
 
+A *shard* is one node's file, and its *image* is the copy in memory. To *commit* is to write the
+manifest, which lists the shards and makes the checkpoint *durable*. *Votes* are flags that every
+step sums over the ranks (queue/signals.py), so progress costs no extra collective.
+
 Each rank copies its arrays, a thread on each node writes the node's shard, and training continues.
 Where that copy does not fit into memory, the steps wait until the shards are written.
 
@@ -40,11 +44,17 @@ ROOM_WAS_MADE = "the store was full, and room was made"
 """The failure of a commit after which the checkpoint is written again."""
 
 ABANDON_S = 2.0
-"""How long a run that ends with an error waits for its thread, before it releases its folder."""
+"""How long a run that ends with an error waits for its thread, before it releases its folder.
+
+The wait is limited because the disk may hang.
+"""
 
 FIRST_LOOK_S = 0.25
 LONGEST_LOOK_S = 8.0
-"""The pauses after which rank 0's thread looks for other nodes' shards. They double."""
+"""The pauses after which rank 0's thread looks for other nodes' shards.
+
+They double, so that a fast checkpoint is committed soon and a slow store is not polled often.
+"""
 
 
 class Saver:
@@ -87,7 +97,10 @@ class Saver:
 
     @property
     def image_bytes(self) -> int:
-        """The memory for this node's shard, or for a piece of it."""
+        """The memory for this node's shard, or for a piece of it.
+
+        The trainer counts it in its account of memory.
+        """
         return 0 if self._writer.memory is None else self._writer.memory.nbytes
 
     @property
@@ -105,9 +118,12 @@ class Saver:
     def require_possible(self, state: RunState, step: int, count: int) -> None:
         """Check that the store can take `count` checkpoints of the present state. Collective.
 
+        Called before the first step, so that a lack of room or memory costs no training.
+
         Raises: CheckpointError, on all ranks.
         """
         capture = state.capture(step)
+        # A trial allocates little, since only the steps show how much memory they leave free.
         self._prepare(capture, is_trial=True)
         self._writer.require_possible(capture.manifest, count)
 
@@ -121,6 +137,7 @@ class Saver:
 
         mark: retention.TIMED or retention.SIGNALED, if the program has not asked for it.
         """
+        # There is only one image, which the last checkpoint may still be writing from.
         self.finish()
         if not self._has_begun:
             already_exists = self._begin(naming.name_of(step))
@@ -144,7 +161,12 @@ class Saver:
             self._write_and_look(wait_for_copies)
 
     def unmark(self, step: int) -> None:
-        """Let the checkpoint of this step stay as any other, if it was marked. Collective."""
+        """Remove the TIMED or SIGNALED mark of this step's checkpoint, if it has one. Collective.
+
+        A marked checkpoint is the first to be deleted, which is wrong once it turns out to end an
+        epoch or the run.
+        """
+        # The mark is in the manifest, which must be committed before it can be changed.
         self.finish()
         unmark = functools.partial(self.retention.unmark, naming.name_of(step))
         self.comm.on_root(lambda: try_or_warn(unmark), slow=True)
@@ -155,6 +177,7 @@ class Saver:
         If all ranks have finished writing, the checkpoint is committed. Later votes tell that the
         commit is done; a failed commit is reported by `finish`. Collective.
         """
+        # Failed ranks count as done, or one failed write would keep the checkpoint open for ever.
         all_are_done = votes[signals.WRITTEN] + votes[signals.FAILED] == self.comm.size
         if self._copying is not None and all_are_done:
             self._write_copies()
@@ -166,6 +189,7 @@ class Saver:
             self._failure = ""
             self.durable = self._manifest.step
         elif self._committing is not None and votes[signals.FAILED] and self._end_commit():
+            # The store was full, and room was made. The image is intact, so nothing is copied.
             self._write_and_look(lambda: None)
 
     def finish(self) -> str:
@@ -173,10 +197,12 @@ class Saver:
 
         Return the reason on all ranks if that failed, else "". Collective.
         """
+        # The commit is queued behind the look on rank 0's thread, so the look must end.
         self._stop_looking.set()
         if self._copying is not None:
             _wait_for_tasks(self.comm, [self._copying])
             self._write_copies()
+        # Each further round follows a full store in which room was made.
         while self.in_flight and self._end_commit():
             self._write(lambda: None)
         return self._failure
@@ -184,7 +210,8 @@ class Saver:
     def close(self) -> None:
         """Wait as in `finish`, and remove incomplete files. Collective.
 
-        Raises: CheckpointError, on all ranks, if the last checkpoint could not be written.
+        Raises: CheckpointError, on all ranks, if the last checkpoint could not be written. Earlier
+            failures only warn, but no later checkpoint makes up for this one.
         """
         failure = self.finish()
         if self._has_begun:
@@ -193,24 +220,30 @@ class Saver:
             raise CheckpointError(self._failure)
 
     def abandon(self) -> None:
-        """Wait briefly for this rank's thread, lest it write into the next run's folder.
+        """Wait briefly for this rank's thread, so that it does not write after the lock is gone.
 
-        Not collective.
+        Not collective, since it follows an error that other ranks may not have.
         """
         for task in (self._writing, self._looking, self._committing):
             if task is not None:
                 task.ends_within(ABANDON_S)
+        # Only after the wait, so that a checkpoint whose shards are all written is still committed.
         self._stop_looking.set()
 
     def release(self) -> None:
-        """End the thread and free the copy of the state, after the run. Not collective."""
+        """End the thread and free the copy of the state, after the run. Not collective.
+
+        A program may keep an ended run, which must not keep a whole image alive.
+        """
         self._thread.close()
         self._writer.release()
 
     def for_new_group(self, comm: Communicator) -> Saver:
         """Return a saver for the new group of ranks after a failure. Not collective.
 
-        Only the next save waits for a checkpoint in progress, and may remove it.
+        The new saver inherits only the tasks, so that the old image and communicator are freed.
+        Only the next save waits for a checkpoint in progress, and may remove it, so that a slow
+        disk does not delay the recovery.
         """
         self._stop_looking.set()
         saver = Saver(comm, self.store, self.retention.keep, self._votes)
@@ -244,6 +277,8 @@ class Saver:
             try_or_warn(retention.scan)
             return recovered and retention.has(name)
 
+        # On the thread, since the store may be slower than the timeout of collectives. The task is
+        # kept so that the next saver waits for it, if a rank fails meanwhile.
         task = self._cleaning = self._begin_on_root(WriteTask(clean_up))
         _wait_for_tasks(self.comm, [task])
         self._cleaning = None
@@ -261,7 +296,10 @@ class Saver:
             self._votes_on_copies = has_shared_shards and any_true(self.comm, capture.copier)
 
     def _copy(self, capture: Capture) -> Callable[[], None]:
-        """Copy the captured runs into the shard; return a function that waits for the copies."""
+        """Copy the captured runs into the shard; return a function that waits for the copies.
+
+        The next step changes the arrays, so the thread can write only from a copy.
+        """
         if capture.copier is None:
             self._writer.copy(capture.runs)
             return lambda: None
@@ -271,16 +309,23 @@ class Saver:
 
     def _begin_task(self, work: Callable[[], Any]) -> WriteTask:
         """Let the thread do this rank's part of the checkpoint, and then cast this rank's vote."""
+        # Copying and writing both vote WRITTEN, so the last task's vote must not count again.
         self._votes[signals.CHECKPOINT_VOTES] = 0
         vote = functools.partial(_vote, self._votes, signals.WRITTEN)
         return self._thread.begin(WriteTask(work, then=vote))
 
     def _begin_on_root(self, task: WriteTask) -> WriteTask:
-        """Start a task in rank 0's thread. Other ranks get a task that is already done."""
+        """Start a task in rank 0's thread.
+
+        Other ranks get a task that is already done, so that all ranks can wait in the same way.
+        """
         return self._thread.begin(task) if self.comm.rank == 0 else WriteTask.none()
 
     def _write(self, wait_for_copies: Callable[[], None]) -> None:
-        """Let the thread write this rank's file, if it has one, after `wait_for_copies`."""
+        """Let the thread write this rank's file, if it has one, after `wait_for_copies`.
+
+        Ranks without a file run the task too, since `process_votes` counts a vote from every rank.
+        """
         name = naming.name_of(self._manifest.step)
         image = self._writer.image
         write = functools.partial(
@@ -289,31 +334,45 @@ class Saver:
         self._writing = self._begin_task(write)
 
     def _write_and_look(self, wait_for_copies: Callable[[], None]) -> None:
-        """As `_write`, and let rank 0's thread commit once it finds all files. Collective."""
-        # This also waits until all ranks have copied.
+        """As `_write`, and let rank 0's thread commit once it finds all files. Collective.
+
+        Votes come only at the end of a step. Without the look, a kill during a long step would lose
+        a checkpoint whose shards are all written.
+        """
+        # This is also a barrier: a node's file may be written only after all its ranks have copied.
         files = self.comm.allreduce_object(int(self._writer.image is not None), operator.add)
         self._write(wait_for_copies)
+        # A new event, since clearing the old one could revive an earlier look.
         self._stop_looking = threading.Event()
         arguments = (self.retention, self._manifest, files, self._stop_looking)
         look = functools.partial(_commit_when_written, *arguments)
         self._looking = self._begin_on_root(WriteTask(look))
 
     def _save_in_pieces(self, capture: Capture) -> None:
-        """Write and commit a checkpoint while the steps wait. Collective."""
+        """Write and commit a checkpoint while the steps wait. Collective.
+
+        This is for a state whose image does not fit into memory. Without a copy, no step may change
+        the state until the commit has succeeded.
+        """
         name = naming.name_of(self._manifest.step)
         while True:
             shard, failure = self._writer.write_in_pieces(name, capture.runs)
+            # The shard is written already. A task presents the outcome as `_commit` expects it.
             self._writing = self._begin_task(functools.partial(_written, shard, failure))
             if not self._end_commit():
                 return
 
     def _end_commit(self) -> bool:
-        """Wait for the shards and the commit. Return whether to write them again. Collective."""
+        """Wait for the shards and the commit. Return whether to write them again. Collective.
+
+        The shards are written again if the store was full and the commit has made room.
+        """
         if self._writing is not None:
             _wait_for_tasks(self.comm, [self._writing])
             self._commit()
         assert self._committing is not None
         _wait_for_tasks(self.comm, [self._committing])
+        # Only rank 0 has committed, and all ranks need its outcome to take the same branch.
         self._failure = self.comm.on_root(self._committing.wait)
         self._committing = None
         self._votes[signals.CHECKPOINT_VOTES] = 0
@@ -326,6 +385,7 @@ class Saver:
         assert self._copying is not None
         failure = self._copying.wait()
         self._copying = None
+        # A failed copy becomes a failed write, which the commit then reports on all ranks.
         self._write(functools.partial(_raise_if, failure))
 
     def _commit(self) -> None:
@@ -339,12 +399,14 @@ class Saver:
         outcome = self._writer.gather(self._writing.result, failure)
         self._writing = None
         self._votes[signals.CHECKPOINT_VOTES] = 0
+        # `commit` uses local names and not `self`, so that the thread holds no communicator.
         manifest = self._manifest._replace(shards=outcome.shards)
         retention = self.retention
         looking = self._looking
         self._looking = WriteTask.none()
 
         def commit() -> None:
+            # The look ran earlier on this thread, and may have made or tried the commit already.
             _raise_if(looking.failure)
             if not looking.result:
                 _commit_or_raise(retention, manifest, outcome.failed)
@@ -354,7 +416,10 @@ class Saver:
 
 
 def _wait_for_tasks(comm: Communicator, tasks: Sequence[WriteTask]) -> None:
-    """Wait for all ranks' threads, however slow the disk is. Collective."""
+    """Wait for all ranks' threads, however slow the disk is. Collective.
+
+    A plain collective would time out on the ranks that finish first, so they exchange heartbeats.
+    """
     heartbeat.wait(
         comm, lambda seconds: all(task.ends_within(seconds) for task in tasks), NOT_ON_DISK
     )
@@ -378,6 +443,7 @@ def _write_shard(
 
 
 def _written(shard: Shard | None, failure: str) -> Shard | None:
+    """Return a shard that is written already, or raise its failure, as `_write_shard` would."""
     _raise_if(failure)
     return shard
 
@@ -386,6 +452,7 @@ def _commit_when_written(
     retention: Retention, manifest: Manifest, files: int, stop: threading.Event
 ) -> bool:
     """Commit a checkpoint once the store has all its files; return False if `stop` comes first."""
+    # Look at once for a single file: this thread has just written it.
     pause_s = FIRST_LOOK_S if files > 1 else 0.0
     while not stop.wait(pause_s):
         if shards := written_shards(retention.store, naming.name_of(manifest.step), files):
@@ -398,11 +465,13 @@ def _commit_when_written(
 def _commit_or_raise(
     retention: Retention, manifest: Manifest, failed: Sequence[tuple[int, str]]
 ) -> None:
+    """Commit a checkpoint, or raise, since only a task's failure reaches the other ranks."""
     if not retention.commit_and_prune(manifest, failed):
         raise CheckpointError(ROOM_WAS_MADE)
 
 
 def _raise_if(failure: str) -> None:
+    """Fail the present task with an earlier task's failure, so that this rank votes FAILED."""
     if failure:
         raise CheckpointError(failure)
 

@@ -20,7 +20,11 @@ UNCATCHABLE = ("KILL", "STOP")
 
 
 class DefaultMinutes(float):
-    """An interval between checkpoints that the user has not chosen, as an explicit 10 would be."""
+    """The type of the default interval between checkpoints, which tells it from an explicit 10.
+
+    Checkpoints that the user has not asked for must not displace those that the user keeps; see
+    `Steps._marks_timed`.
+    """
 
 
 DEFAULT_MINUTES = DefaultMinutes(10)
@@ -40,7 +44,11 @@ class RunSettings(NamedTuple):
     as_command: bool = False
 
     def shared(self) -> dict[str, Any]:
-        """Return the settings that must be equal on all ranks."""
+        """Return the settings that must be equal on all ranks.
+
+        Ranks that differ in checkpoint_steps would make different collective calls.
+        checkpoint_minutes may differ, since any rank's clock requests a checkpoint for all.
+        """
         return {
             "checkpoint_steps": self.checkpoint_steps,
             "keep_checkpoints": self.keep_checkpoints,
@@ -55,11 +63,13 @@ def folder_of(run_dir: Any, checkpoint_dir: Any, resume: Any) -> RunFolder | Non
             "resume: expected 'auto', 'never' or the path of a checkpoint, got "
             f"{short_repr(resume)}"
         )
+    # `resume` is checked even then: a run without a folder may read a checkpoint to evaluate it.
     if run_dir is None and checkpoint_dir is None:
         return None
     if not _is_path(run_dir):
         raise UsageError(f"run_dir: expected a folder or a URL, got {short_repr(run_dir)}")
     _require_path_or_none("checkpoint_dir", checkpoint_dir)
+    # A checkpoint given as run_dir would start a fresh run inside that checkpoint.
     _, folder_name = naming.split(str(run_dir))
     if naming.CHECKPOINT_NAME.fullmatch(folder_name):
         raise UsageError(
@@ -70,7 +80,10 @@ def folder_of(run_dir: Any, checkpoint_dir: Any, resume: Any) -> RunFolder | Non
 
 
 def validate(settings: RunSettings) -> RunSettings:
-    """Return the settings with the signals by name. Raises: UsageError."""
+    """Return the settings with the signals by name. Raises: UsageError.
+
+    One spelling is needed because signals are compared between ranks, and with the default.
+    """
     if settings.checkpoint_steps is not None:
         require(checkpoint_steps=(settings.checkpoint_steps, integer(min=1)))
     if not isinstance(settings.checkpoint_minutes, DefaultMinutes | None):
@@ -88,6 +101,7 @@ def _check_monitoring(monitoring: Monitoring) -> None:
     )
     _require_path_or_none("metrics_file", monitoring.metrics_file)
     textfile = monitoring.textfile
+    # node_exporter's textfile collector reads only files that end in .prom.
     if textfile is not None and not (_is_path(textfile) and str(textfile).endswith(".prom")):
         raise UsageError(
             f"metrics_textfile: expected a path that ends in .prom, got {short_repr(textfile)}"
@@ -103,11 +117,13 @@ def _require_path_or_none(name: str, value: Any) -> None:
 
 
 def _is_path(value: Any) -> bool:
+    # Path("") would mean the working directory, and a NUL would raise ValueError at the first use.
     return isinstance(value, (str, os.PathLike)) and bool(str(value)) and "\0" not in str(value)
 
 
 def _signal_names(signals: Any) -> tuple[str, ...]:
     """Return the names without SIG of signals that are given by name or as members of `signal`."""
+    # Not any sequence: a bare "USR1" would be taken letter by letter.
     if isinstance(signals, (list, tuple)):
         names = tuple(map(_signal_name, signals))
         if all(map(_is_catchable, names)):

@@ -1,4 +1,8 @@
-"""The sinks that receive a run's events on rank 0: the program's own, and the built-in ones."""
+"""The sinks that receive a run's events on rank 0: the program's own, and the built-in ones.
+
+A *sink* is an object with `open`, `event` and `close`. The *journal* is the sink that writes
+events.jsonl. Prometheus and TensorBoard need optional packages, so they are imported only on use.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +23,8 @@ from hpcai.monitor.event import Wait
 from hpcai.monitor.journal import Journal
 
 LOOPBACK = "127.0.0.1"
+"""The default host, so that metrics reach the network only if the user names another."""
+
 MAX_PORT = 65535
 
 
@@ -42,12 +48,16 @@ class Monitoring(NamedTuple):
 
     def metrics_path(self, folder: Path | None) -> Path | None:
         """Return the path of the metrics file of a run in this folder."""
+        # A file that the user names is written even by a run without a local folder.
         if self.metrics_file is not None:
             return Path(self.metrics_file)
         return None if folder is None else folder / "metrics.jsonl"
 
     def require_packages(self) -> None:
-        """Raise UsageError if a package that a sink needs is not installed."""
+        """Raise UsageError if a package that a sink needs is not installed.
+
+        `find_spec` tells that without the time of an import.
+        """
         uses_prometheus = self.textfile is not None or self.port is not None
         if uses_prometheus and find_spec("prometheus_client") is None:
             raise UsageError(
@@ -60,7 +70,8 @@ class Monitoring(NamedTuple):
     def require_possible(self, folder: Path | None) -> None:
         """Raise UsageError for a sink that cannot work, or a file that cannot be written.
 
-        Call it on rank 0.
+        Call it on rank 0 when the run opens. The sinks open only at the first step and the summary
+        is written at the end, when an error would waste the loading or the training.
         """
         self.require_packages()
         if self.tensorboard and folder is None:
@@ -80,7 +91,8 @@ class Monitoring(NamedTuple):
     def all_sinks(self, folder: Path | None, comm: Callable[[], Communicator]) -> list[Sink]:
         """Return a new journal, Prometheus and TensorBoard if asked for, and the program's sinks.
 
-        comm: returns the communicator of the ranks that currently train.
+        comm: returns the communicator of the ranks that currently train. It is a function because
+            a recovery replaces the communicator.
         """
         sinks: list[Sink] = [] if folder is None else [Journal(folder / "events.jsonl")]
         if self.textfile is not None or self.port is not None:
@@ -101,7 +113,9 @@ class Monitoring(NamedTuple):
 
 def address(port: int | str) -> tuple[str, int]:
     """Return host and port of PORT or HOST:PORT. Raises: UsageError."""
+    # Split at the last colon, since an IPv6 host such as [::1] has colons too.
     host, _, number = str(port).rpartition(":")
+    # int() raises ValueError for "²", which isdigit() accepts, and for thousands of digits.
     is_short_integer = number.isascii() and number.isdigit() and len(number) <= len(str(MAX_PORT))
     if not (is_short_integer and int(number) <= MAX_PORT):
         raise UsageError(
@@ -113,7 +127,7 @@ def address(port: int | str) -> tuple[str, int]:
 def current_wait(comm: Communicator) -> Wait:
     """Return this rank's longest current wait on any communicator of the job.
 
-    May be called on any thread.
+    Prometheus calls it on another thread, so that a stall shows while the training thread is stuck.
     """
     waits = []  # pairs of a wait's start time and its communicator
     for member in _family(comm):
@@ -124,6 +138,7 @@ def current_wait(comm: Communicator) -> Wait:
         return Wait(0.0, ())
     start_time, blocked_comm = min(waits, key=lambda wait: wait[0])
     seconds = time.monotonic() - start_time
+    # A communicator of some ranks has its own numbering, but the user knows the job's.
     missing_ranks = [blocked_comm.transport.ranks[rank] for rank in blocked_comm.missing() or ()]
     return Wait(seconds, missing_ranks)
 

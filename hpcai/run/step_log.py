@@ -21,6 +21,10 @@ from hpcai.run.progress_line import REDRAW_S
 class StepLog:
     """Reports the steps of one start of a run, on all ranks.
 
+    A *start* is one execution of the program, fresh or resumed. The line of an epoch's last step is
+    *held* back, so that values which the program logs after that loop, such as a validation loss,
+    get into it.
+
     Attributes:
         latest: the last mean of each logged name.
     """
@@ -35,7 +39,10 @@ class StepLog:
         self._held: dict[str, Any] = {}
 
     def start_clock(self) -> None:
-        """Count the next step's time from now, and not from the end of the step before."""
+        """Count the next step's time from now, and not from the end of the step before.
+
+        Checkpoints and the code between loops then do not count as part of a step.
+        """
         self._step_start_time = perf_counter()
 
     def end_step(self, step: int, means: dict[str, float], holds: bool) -> None:
@@ -50,24 +57,28 @@ class StepLog:
         self._steps_s += step_s
         self.latest.update(means)
         events = self._events
-        step_ms = step_s // 1e-6 / 1e3  # truncated to whole microseconds
+        step_ms = step_s // 1e-6 / 1e3  # whole microseconds keep the line short
         line = {"step": step, **means, "step_ms": step_ms}
         if holds:
             self._held = line
         else:
             events.step(line)
+        # `show` limits its own rate too, but this spares most steps the call.
         if now >= self._next_show_time and events.line is not None:
             events.line.show(step, self.latest, self._steps_per_s)
             self._next_show_time = now + REDRAW_S
 
     def add(self, means: dict[str, float]) -> None:
-        """Add values that were logged after the last step to its line, if that is still held."""
+        """Add values that were logged after the last step to the summary, and to a held line."""
         self.latest.update(means)
         if self._held:
             self._held.update(means)
 
     def release(self) -> None:
-        """Report the line that is held, if there is one."""
+        """Report the line that is held, if there is one.
+
+        Call it before a checkpoint or the next step, so that the file is complete and in order.
+        """
         if self._held:
             self._events.step(self._held)
         self._held = {}
@@ -75,7 +86,8 @@ class StepLog:
     def summary(self, step: int, comm: Communicator, earlier: dict[str, Any]) -> dict[str, Any]:
         """Return the content of summary.json.
 
-        `earlier` is the summary of the previous start, which is kept if no step was left to do.
+        `earlier` is the summary of the previous start. It is kept if no step was left to do, or
+        starting a finished run again would erase its metrics and times.
         """
         had_nothing_to_do = not self._steps and earlier.get("steps") == step
         if had_nothing_to_do and isinstance(earlier.get("metrics"), dict):
@@ -92,7 +104,10 @@ class StepLog:
 
 
 def common_fields(comm: Communicator, step: int) -> dict[str, Any]:
-    """Return the fields that the summaries of all runs have."""
+    """Return the fields that the summaries of all runs have.
+
+    The trainer writes a summary of its own, and shares these fields so that one reader serves both.
+    """
     return {
         "ranks": comm.size,
         "versions": {
@@ -107,7 +122,10 @@ def common_fields(comm: Communicator, step: int) -> dict[str, Any]:
 
 
 def read_summary(path: Path) -> dict[str, Any]:
-    """Return the content of a summary.json; empty if there is none that can be read."""
+    """Return the content of a summary.json; empty if there is none that can be read.
+
+    A damaged summary must not stop a run, which writes a new one at its end.
+    """
     try:
         summary = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, ValueError, RecursionError):
@@ -116,7 +134,11 @@ def read_summary(path: Path) -> dict[str, Any]:
 
 
 def write_summary(path: Path, summary: dict[str, Any]) -> None:
-    """Write summary.json atomically, by renaming a temporary file."""
+    """Write summary.json atomically, by renaming a temporary file.
+
+    A kill then leaves the old summary or the new one. A restart reads the file to learn whether the
+    run has ended.
+    """
     temporary = path.with_name(f".{path.name}.writing")
     temporary.write_text(strict_json.dumps(summary, indent=1) + "\n", encoding="utf-8")
     temporary.replace(path)

@@ -1,4 +1,10 @@
-"""`Steps`: a job's steps, each of which ends with one short all-reduce of votes and metrics."""
+"""`Steps`: a job's steps, each of which ends with one short all-reduce of votes and metrics.
+
+*Votes* are flags that a rank sets, as after a signal. Summing them lets all ranks save or leave
+after the same step (queue/signals.py). A *start* is one execution of the program, fresh or resumed,
+and may have several loops. To *conclude* a step is to act on its votes and begin its checkpoint, if
+one is due. A *straggler* is a rank for which the others keep waiting.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +34,10 @@ StepFunction = Callable[[int, Communicator], object]
 """Makes one step, given its number and the ranks that are left."""
 
 FIRST_COMPARISON_S = 60.0
-"""Ranks look for a straggler after so many seconds of steps, and whenever that time has doubled."""
+"""Ranks look for a straggler after so many seconds of steps, and whenever that time has doubled.
+
+Each comparison gathers from all ranks and may print a notice, so a long run makes only a few.
+"""
 
 
 class Steps:
@@ -72,30 +81,38 @@ class Steps:
     def ending(self) -> Iterator[Steps]:
         """After the body, complete the last checkpoint and write the summary. Collective.
 
-        After an error in the body it makes no collective call.
+        After an error in the body it makes no collective call, since the other ranks may not have
+        the error and would not join.
         """
         try:
             with self._open_loop:
                 yield self
         except SystemExit as error:
+            # sys.exit(0) within a loop looks like success, but loses steps as `break` does.
             is_unsaved = self.is_in_step or self.job.step > self.job.saved_step
             if not error.code and is_unsaved and self.job.saver is not None:
                 self._warn_of_unsaved_steps()
             raise
         with self.job.errors_of_all_ranks():
+            # After an elastic loop a rank may still fail here, which must not fail a finished run.
             if self._recovery is not None and self.job.is_concluded:
                 self._recovery.survive(self._end, partial(self._recover, is_concluded=True))
             else:
                 self._end()
 
     def release(self) -> None:
-        """Drop the callbacks and the recovery, which refer to the client, after the job's end."""
+        """Drop the callbacks and the recovery, which refer to the client, after the job's end.
+
+        These reference cycles would keep the client's model alive until a full garbage collection.
+        """
         del self._after_step, self._at_end
         self._recovery = None
 
     def until(self, total: int | None, expected: int | None = None) -> Iterator[int]:
         """Begin a loop as `Run.steps`. The progress line shows `expected` as its end."""
         job = self.job
+        # A loop that the program has left is a suspended generator, which still holds the signal
+        # handlers of `voting`. Closing it here does not rely on the garbage collector.
         self._open_loop.close()
         self._total = math.inf if total is None else total
         self._first_of_loop = job.step
@@ -105,7 +122,10 @@ class Steps:
         return self._open_loop.enter_context(contextlib.closing(self._remaining()))
 
     def prepare(self, expected: int | None, makes_step: bool) -> None:
-        """Open the outputs, and before this start's first step try a checkpoint. Collective."""
+        """Open the outputs; before this start's first step, check that checkpoints fit. Collective.
+
+        A start without steps needs no room, and must not set later checkpoints aside.
+        """
         job = self.job
         job.new_line = partial(ProgressLine, expected, 0, unit="steps")
         makes_first_step = self.first < 0 and makes_step
@@ -121,11 +141,16 @@ class Steps:
                 self.first = job.step
                 if own_exit := processes.rank_exit():
                     own_exit.stragglers.timer = None  # else `hpcai torch` would repeat the report
+                # After the checks, so that a start which is refused moves no checkpoint.
                 job.leave_branch()
                 self._schedule_checkpoint()
 
     def require_between_steps(self, call: str) -> None:
-        """Raise UsageError if a step is under way, or was left."""
+        """Raise UsageError if a step is under way, or was left.
+
+        A step that was left by `break` has changed the state, but was not counted. A later
+        checkpoint would store that state under the wrong step.
+        """
         if self.is_in_step:
             raise UsageError(
                 f"{call} expected the steps before to have ended, got a call within a step, or "
@@ -135,6 +160,9 @@ class Steps:
 
     def vote_after_epoch(self, counts_as_step: bool) -> bool:
         """Sum what was logged, requested and signaled since the last step. Collective.
+
+        The code after an epoch's loop belongs to no step, so it needs an all-reduce of its own. An
+        epoch without a loop `counts_as_step`, since checkpoints are named by their step.
 
         Returns: whether a rank has requested a stop.
         """
@@ -154,7 +182,11 @@ class Steps:
         return bool(job.summed_votes[STOP])
 
     def conclude_between_steps(self, last: bool) -> None:
-        """Write the checkpoint that is owed, and leave if a signal has asked for it. Collective."""
+        """Write the checkpoint that is owed, and leave if a signal has asked for it. Collective.
+
+        Within `Run.epochs` the checkpoint of a loop's last step is *owed* until this call, so that
+        it includes the code after the loop.
+        """
         self._log.release()
         self.job.conclude_step(checkpoint=last or self._owes_checkpoint, last=last)
         if self._owes_checkpoint:
@@ -176,6 +208,7 @@ class Steps:
         step_recovery = self._recovery = StepRecovery(job.comm, job.state)
 
         def make_steps() -> None:
+            # A failure ends the generator, so each attempt needs a new one in place of `numbers`.
             for number in self._remaining():
                 step_recovery.before_step(number)
                 step(number, job.comm)
@@ -188,6 +221,7 @@ class Steps:
     def _open_files(self) -> None:
         """Open the outputs on rank 0; a fresh job first moves earlier files aside."""
         job = self.job
+        # An earlier run's later checkpoints would otherwise be resumed in place of this run's.
         if job.folder is not None and not job.has_resumed:
             job.folder.require_free()
             if job.folder.set_aside() and not job.settings.monitoring.quiet:
@@ -210,9 +244,11 @@ class Steps:
             while not job.is_concluded:
                 self.is_in_step = True
                 yield job.step
+                # Only a request, since the ranks' clocks differ and all must save the same step.
                 if monotonic() >= self._checkpoint_due_time:
                     self.exchange.request(TIMED)
                 self._count_step(self.exchange.sum(job.comm))
+                # Most steps have no vote and no checkpoint, and skip this work to stay cheap.
                 if job.step >= due_step or any(job.summed_votes):
                     due_step = self._conclude_step()
 
@@ -228,18 +264,25 @@ class Steps:
     def _count_step(self, outcome: StepOutcome) -> None:
         """Count one more step as done, keep its summed votes, and report its logged means."""
         job = self.job
+        # Kept for a recovery, in which ranks that missed this all-reduce get its outcome.
         self._outcome = outcome
         self.is_in_step = False
         job.summed_votes, means = outcome
         job.step += 1
+        # The last line of an epoch's loop waits for values that are logged after the loop.
         self._log.end_step(job.step, means, holds=self.is_in_epoch and self._is_last())
         self._time_step()
 
     def _reset_waits(self) -> None:
+        """Begin to measure waits anew, as after a recovery, which renumbers the ranks.
+
+        Only rank 0 asks for comparisons, since each rank's clock would ask in a different step.
+        """
         self._waits = stragglers.WaitTimer(self.job.comm)
         self._comparison_due_s = FIRST_COMPARISON_S if self.job.comm.rank == 0 else math.inf
 
     def _start_clocks(self) -> None:
+        """Restart the step's timers, so that checkpoints and code between loops do not count."""
         self._log.start_clock()
         self._waits.start_lap()
 
@@ -249,12 +292,15 @@ class Steps:
         waits.end_step()
         if waits.spent_s > self._comparison_due_s:
             self._comparison_due_s = 2 * waits.spent_s
+            # A comparison is collective, so all ranks must first learn of it by the next step's
+            # sum.
             self.exchange.request(signals.COMPARE)
 
     def _process_votes(self) -> None:
         """Advance a checkpoint; name a straggler if that is due or the job leaves. Collective."""
         job = self.job
         job.process_votes()
+        # A preempted run never reaches `_end`, which names the straggler otherwise.
         if job.summed_votes[signals.COMPARE] or job.summed_votes[signals.LEAVE]:
             self._name_straggler()
 
@@ -282,9 +328,12 @@ class Steps:
         is_timed = bool(job.summed_votes[TIMED])
         is_due = bool(job.summed_votes[CHECKPOINT]) or job.step % interval == 0
         is_due |= is_timed and not self._marks_timed()
+        # Before the checkpoint, which must record that the loop has ended.
         self._after_step(made, is_last)
         self._process_votes()
         if is_last and self.is_in_epoch:
+            # Checkpoints are named by their step, and the one after the epoch's remaining code
+            # needs this step's name.
             job.is_concluded = True
             self._owes_checkpoint = is_due
             return 0
@@ -292,18 +341,22 @@ class Steps:
         if is_due or is_last or is_timed:
             self._schedule_checkpoint()
         self._start_clocks()
+        # The second step must come here too, since `after_step` checks the state after early steps.
         return 0 if made == 1 else min(self._total, (job.step // interval + 1) * interval)
 
     def _marks_timed(self) -> bool:
         """Return whether the clock's checkpoints are extras, which displace no kept one.
 
-        They count if the user chose the minutes, or if no steps or epochs make a series to keep.
+        With slow steps, the default 10 minutes would otherwise push out the checkpoints that the
+        user keeps by steps or epochs. The clock's checkpoints do count as kept if the user chose
+        the minutes, or if they are the only ones.
         """
         settings = self.job.settings
         has_series = bool(settings.checkpoint_steps) or self.is_in_epoch
         return has_series and isinstance(settings.checkpoint_minutes, DefaultMinutes)
 
     def _schedule_checkpoint(self) -> None:
+        """Restart the clock. The minutes limit the distance from any checkpoint, timed or not."""
         minutes = self.job.settings.checkpoint_minutes or math.inf
         self._checkpoint_due_time = monotonic() + 60 * minutes
 
@@ -315,6 +368,8 @@ class Steps:
         self.job.require_same_call("repeat", elastic=elastic)
         if elastic is not None and not elastic:
             return False
+        # If one rank cannot survive failures, none may try, since an elastic loop has other
+        # collectives.
         reason = votes.first(self.job.comm, recovery.why_impossible(self.job.comm))
         if reason and elastic:
             raise UsageError(f"elastic: {reason}")
@@ -329,8 +384,10 @@ class Steps:
         with job.errors_of_all_ranks():
             regrouped = self._recovery.regroup(job.comm, job.step, self._outcome)
         job.switch_to(regrouped.comm, job.step)
+        # `switch_to` has cleared the flag, but a failure during `_end` must repeat no step.
         job.is_concluded = is_concluded
         self.is_in_step = False
+        # Drop the interrupted step's values. The ranks may also differ in the names they know.
         self.exchange = StepExchange(job.votes)
         self._reset_waits()
         if regrouped.outcome is not None and regrouped.step > job.step:
@@ -347,16 +404,20 @@ class Steps:
         if job.is_concluded and not processes.survives_failures():
             comm.limit_waits(timeouts.ENDLESS_S)  # rank 0 may evaluate for any time
         try:
+            # This also is the barrier at which the other ranks wait for rank 0.
             job.require_same_call("the end of its with block", step=job.step)
         finally:
             comm.limit_waits(timeout_s)
         if not self._has_begun:
             return
         self._at_end()
+        # Values that were logged after the last step, such as a test loss, go into the summary.
         _, final_means = self.exchange.sum(comm)
         self._log.add(final_means)
         self._log.release()
         if job.saver is not None and not job.is_concluded:
+            # The loop was left early. A checkpoint under way is completed, but no new one is begun,
+            # since the state may be that of half a step.
             job.saver.close()
             job.report_checkpoint()
             if job.step > job.saved_step or self.is_in_step:
@@ -367,6 +428,7 @@ class Steps:
         comm.on_root(partial(self._write_summary, waiting))
 
     def _warn_of_unsaved_steps(self) -> None:
+        """Warn after `break`, `return` or sys.exit(0), which skip the last checkpoint."""
         self.job.events.warn(
             f"The loop was left in step {self.job.step:,}, which has no checkpoint, so a resume "
             f"continues after step {self.job.reported_step:,}. To stop with a checkpoint, call "
@@ -376,6 +438,7 @@ class Steps:
     def _write_summary(self, waiting: dict[str, Any] | None) -> None:
         """Close the metrics file, write summary.json, and emit the "end" event. On rank 0."""
         job = self.job
+        # First, so that a sink finds all steps in the file when it gets the "end" event.
         job.events.close_metrics()
         path = None if job.path is None else job.path / "summary.json"
         earlier = {} if path is None else step_log.read_summary(path)
@@ -389,6 +452,8 @@ class Steps:
             try:
                 step_log.write_summary(path, summary)
             except OSError as error:
+                # The training is done, so a full disk should not make the run fail over its
+                # summary.
                 if not lacks_room(error):
                     raise
                 job.events.warn(

@@ -1,5 +1,9 @@
 """The contract between a training and its queue, for the trainer, Run, fit, Lightning and Trainer.
 
+An *allocation* is one stay of a batch job on its nodes, and a *requeue* asks for the next. A
+program may run several *trainings*, as an ensemble or a sweep does. A program that never resumes
+would be requeued for ever, so a job ends after a few *idle* allocations, which got no further.
+
 A training that stops for a signal says so in the job's record (common/job_record.py), and its
 process exits with 85, whatever a framework makes of the exception. The record also says whether the
 job has got further in this allocation. It has, if it has saved or finished
@@ -41,7 +45,7 @@ TRAINING_EVENT = "hpcai.training"
 """The audit event by which --check-resume learns where a training is about to save."""
 
 MAX_FINISHED = 1000
-"""The record remembers the directories of so many finished trainings."""
+"""The record remembers the directories of so many finished trainings, which bounds its size."""
 
 _TIME_STAMP = re.compile(
     r"20[0-9]{2}-[0-9]{2}-[0-9]{2}([-T_:/ .]?[0-9]{2}){0,3}/?|20[0-9]{6}[-T_]?[0-9]{4,}"
@@ -72,6 +76,8 @@ class _Allocation:
     def __init__(self, path: str):
         self.path = path
         self.earlier = job_record.read(path) if path else JobRecord()
+        # A user's own batch script does not clear the last allocation's flags as job.sh does. Clear
+        # them here, but without claiming that job.sh supervises the job.
         is_supervised = self.earlier.is_supervised
         self.record = self.earlier.for_new_allocation()._replace(is_supervised=is_supervised)
         self.finished = 0
@@ -80,6 +86,7 @@ class _Allocation:
         self.refusal = ""
 
 
+# One for each process: a second training must not take this allocation's writes for `earlier`.
 _allocation_of = functools.cache(_Allocation)
 
 
@@ -99,11 +106,14 @@ class RequeueGuard:
 
     def __init__(self, directory: str = "", how_to_resume: str = "", rank: int | None = None):
         sys.audit(TRAINING_EVENT, directory)
+        # A training on other ranks gets a record without a file, so that the file has one writer.
         is_followed = rank in (None, launch().rank)
         self._allocation = _allocation_of(environment.value_of("JOB_FILE") if is_followed else "")
         self._is_root = is_followed and launch().rank == 0
         is_local = directory and "://" not in directory
         self._directory = os.path.abspath(directory) if is_local else directory
+        # Without time stamps, so that a directory which each start names anew, as Hydra's, is known
+        # again.
         self._digest = hashlib.sha256(os.fsencode(without_time(directory))).hexdigest()[:12]
         self._how_to_resume = how_to_resume
         self._began: int | None = None
@@ -115,7 +125,8 @@ class RequeueGuard:
     def may_start(self) -> bool:
         """Return False if the allocation is ending, as when a sweep goes on after an exception.
 
-        A program that takes its stopped training up again withdraws the request for a requeue.
+        The scheduler signals only once, so a further training would run until it is killed. But a
+        program that takes its stopped training up again withdraws the request for a requeue.
         """
         allocation = self._allocation
         if allocation.stopped is None:
@@ -126,7 +137,10 @@ class RequeueGuard:
         return True
 
     def begin(self, step: int, has_own_checkpoint: bool = False) -> None:
-        """Note the training's first step, and warn if it repeats steps. It acts once."""
+        """Note the training's first step, and warn if it repeats steps.
+
+        Only the first call acts, so a client may call begin(0) without asking if it has resumed.
+        """
         if self._began is not None:
             return
         self._began = self._saved = step
@@ -138,6 +152,7 @@ class RequeueGuard:
             has_own_checkpoint or self._digest in earlier.finished
         )
         is_later = allocation.record.has_progressed or allocation.finished > earlier.training
+        # A program that does not resume begins at 0, or at the same checkpoint as last time.
         is_back = step < earlier.saved and step in (0, earlier.began)
         self._is_repeating = is_back and not (is_other_training or is_later or self._is_warm())
         if self._is_repeating and not allocation.has_warned:
@@ -147,6 +162,7 @@ class RequeueGuard:
                 f"but this training begins at step {step:,}, so it repeats finished steps. If that "
                 f"goes on, the job is not requeued. To resume, {self._how_to_resume}"
             )
+        # Without a record, only the scheduler's count of restarts hints at repeated steps.
         if not (step or allocation.path or allocation.record.has_begun) and batch_job().restarts:
             self._warn(
                 "this job was requeued, but its training begins at step 0. If it had saved a "
@@ -155,10 +171,16 @@ class RequeueGuard:
         # In the same directory, the newest checkpoint may only have been damaged.
         has_repeated = self._is_repeating and not (step and is_same_directory)
         self._change(has_begun=True, has_finished=False)
+        # With this flag one idle allocation ends the job, so it is set only if no other training
+        # has finished here.
         self._change(has_repeated=has_repeated and not allocation.finished)
 
     def note_checkpoint(self, step: int, path: str) -> None:
-        """Record a complete checkpoint."""
+        """Record a complete checkpoint.
+
+        A checkpoint alone is no progress, since a program that begins anew saves in every
+        allocation too. The module's docstring lists what counts.
+        """
         if self._began is None or step <= self._saved:
             return
         self._saved = step
@@ -166,6 +188,8 @@ class RequeueGuard:
         earlier = allocation.earlier
         number = allocation.finished
         if self._is_repeating:
+            # A resume that fell back, as behind a damaged checkpoint, must pass the step that was
+            # saved. A training from step 0 may pass it by mere luck, which does not count.
             is_further = (
                 not allocation.record.has_repeated and 0 < self._began < earlier.saved < step
             )
@@ -184,12 +208,15 @@ class RequeueGuard:
         """Note that the training has ended, so that the program's next one may begin at step 0."""
         allocation = self._allocation
         finished = allocation.record.finished
+        # A program that has caught Preempted has not finished, and its request must stay.
         if allocation.stopped is not None:
             return
+        # A restart passes through its finished trainings again, which is no progress.
         is_later = allocation.finished >= allocation.earlier.training
         if self._began is not None and (self._digest not in finished or is_later):
             self._note_progress()
         allocation.finished += 1
+        # Forget the finished training's steps, or the next one would seem to repeat them.
         if allocation.finished > allocation.record.training:
             self._change(
                 directory="", checkpoint="", began=0, saved=0, training=allocation.finished
@@ -202,25 +229,36 @@ class RequeueGuard:
     def stop(self) -> str:
         """Ask for another allocation, after a signal. Return the reason if the job gets none."""
         allocation = self._allocation
+        # Nested contexts each call this, but an allocation must be counted once.
         if allocation.stopped is None:
+            # job.sh counts idle allocations itself, since it can tell a preemption from a time
+            # limit.
             if not (allocation.record.is_supervised or allocation.record.has_progressed):
                 self._change(idle_allocations=allocation.earlier.idle_allocations + 1)
                 allocation.refusal = self._why_refused()
             self._change(is_preempted=not allocation.refusal, is_refused=bool(allocation.refusal))
             self._change(can_resume=self.can_resume, has_finished=False)
+            # Before `stopped` is set, which ends all writing.
             self._write()
             allocation.stopped = self._directory
+        # Frameworks turn Preempted into exit code 1, which would not be requeued.
         job.replace_failure_code(UsageError.exit_code if allocation.refusal else REQUEUE)
         return allocation.refusal
 
     def conclude(self, preempted: Preempted) -> None:
-        """Call `stop` for this error, and let it tell if the job is not requeued."""
+        """Call `stop` for a preemption. If the job is not requeued, make the error say why.
+
+        Ctrl-C raises Preempted too, but with another exit code, and asks for no requeue.
+        """
         if preempted.exit_code == REQUEUE and (reason := self.stop()):
             preempted.args = (reason,)
             preempted.exit_code = UsageError.exit_code
 
     def withdraw(self) -> None:
-        """Take back the request for another allocation."""
+        """Take back the request for another allocation.
+
+        The program trains on, so a later error must exit with 1 again, and not as a preemption.
+        """
         self._allocation.stopped = None
         job.replace_failure_code(1)
         self._allocation.refusal = ""
@@ -229,13 +267,22 @@ class RequeueGuard:
             self._write()
 
     def _is_warm(self) -> bool:
-        """Return whether the training starts from the weights that the last allocation saved."""
+        """Return whether the training starts from the weights that the last allocation saved.
+
+        Such a program begins at step 0 in every allocation, and still gets further.
+        """
         saved = self._allocation.earlier.checkpoint
         if not (self.weights and saved):
             return False
+        # `weights` may name the checkpoint, or the run's folder above it.
         return Path(os.path.realpath(saved)).is_relative_to(os.path.realpath(self.weights))
 
     def _why_refused(self) -> str:
+        """Return why the job gets no further allocation; "" if it gets one.
+
+        One idle allocation may be bad luck, as a slow start. A program that has begun anew will do
+        so again, so its limit is lower (see `JobRecord.max_idle_allocations`).
+        """
         record = self._allocation.record
         if record.idle_allocations < record.max_idle_allocations:
             return ""
@@ -252,17 +299,26 @@ class RequeueGuard:
         )
 
     def _note_progress(self) -> None:
+        """Note that the job has got further. Only idle allocations in a row count against it."""
         self._change(has_progressed=True, has_repeated=False, idle_allocations=0)
 
     def _change(self, **fields: Any) -> None:
+        """Change the record in memory, which all trainings of the process share. `_write` stores
+        it.
+        """
         self._allocation.record = self._allocation.record._replace(**fields)
 
     def _write(self) -> None:
+        """Store the record, on one rank.
+
+        After a stop the file stays as it is, so that code which runs on cannot undo the request.
+        """
         allocation = self._allocation
         if allocation.path and self._is_root and allocation.stopped is None:
-            with contextlib.suppress(OSError):  # the exit code remains
+            with contextlib.suppress(OSError):  # the exit code still asks for the requeue
                 job_record.write(allocation.path, allocation.record)
 
     def _warn(self, text: str) -> None:
+        """Warn on one rank, since all ranks come to the same verdict."""
         if self._is_root:
             log.warn(text)
