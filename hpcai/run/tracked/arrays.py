@@ -1,6 +1,11 @@
-"""The arrays of numpy, cupy, PyTorch and JAX.
+"""The arrays of numpy, cupy, PyTorch and JAX, behind one interface.
 
-A library is looked up in sys.modules: whoever has its array has imported it.
+Libraries are looked up in sys.modules and never imported: they are optional and slow to import, and
+a program that has an array has imported the array's library.
+
+Checkpoints store all values as numpy's bytes. A *trait* is a string with what these bytes lose,
+such as "requires_grad". A *spare* is the previous step's copy of an array: `Run.repeat` copies the
+state in every step, and reuses that memory.
 """
 
 from __future__ import annotations
@@ -16,7 +21,7 @@ from hpcai.common.xp import Array, constant, copy_into, to_host
 from hpcai.errors import CheckpointError
 
 DTENSOR = "dtensor"
-"""The trait of a DTensor."""
+"""The trait of a DTensor, by which dtensors.py finds one even in a tree of numpy arrays."""
 
 GPU = "gpu "
 """Begins the trait that names the GPU on which to make an array; -1 is the CPU. It is not saved."""
@@ -50,9 +55,9 @@ class ArrayLibrary(NamedTuple):
 
 
 def is_subclass(cls: type, module: str, name: str) -> bool:
-    """Return whether a class derives from this class of a module.
+    """Return whether a class derives from `module.name`, without importing the module.
 
-    It does not if the module is not imported.
+    If the module is not imported, no subclass can exist.
     """
     base = getattr(sys.modules.get(module), name, None)
     return base is not None and issubclass(cls, base)
@@ -60,7 +65,10 @@ def is_subclass(cls: type, module: str, name: str) -> bool:
 
 @functools.cache
 def dtype_name(dtype: np.dtype) -> str:
-    """Return a text from which numpy makes this dtype again.
+    """Return a string from which numpy makes this dtype again.
+
+    Neither attribute does for all dtypes: `name` loses the byte order and cannot be parsed for
+    strings, and `str` turns bfloat16 into raw bytes.
 
     >>> dtype_name(np.dtype("f4")), dtype_name(np.dtype("U3"))
     ('float32', '<U3')
@@ -74,11 +82,16 @@ def number_in(traits: Sequence[str], prefix: str) -> int | None:
 
 
 def _numpy_traits(x: Array) -> list[str]:
-    """Return no traits. Raises: TypeError for a subclass of ndarray, or objects or records."""
+    """Return no traits, since dtype, shape and bytes describe a plain array fully.
+
+    Raises: TypeError for what would not come back from a checkpoint: a subclass's extras, such as a
+    mask; Python objects, which need pickle; and the fields of a structured dtype.
+    """
     if isinstance(x, np.ndarray) and type(x) not in (np.ndarray, np.memmap):
         raise TypeError(
             f"a {type(x).__name__}, which is more than its elements; track plain arrays"
         )
+    # The test is on `type`, since bfloat16 has the `kind` of structured dtypes too.
     if x.dtype.hasobject or x.dtype.type is np.void:
         raise TypeError(f"an array of dtype {x.dtype}; track a list, or an array for each field")
     return []
@@ -92,6 +105,8 @@ def _numpy_copy(x: Array, spare: Array | None) -> Array:
 
 
 def _numpy_write(x: Array, values: Array) -> bool:
+    # A broadcast array, say, is read-only, and the caller makes a new one. cupy's arrays also come
+    # here, and have no such flag.
     if isinstance(x, np.ndarray) and not x.flags.writeable:
         return False
     copy_into(x, values)
@@ -99,9 +114,10 @@ def _numpy_write(x: Array, values: Array) -> bool:
 
 
 def _between_streams(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a function of a cupy array that runs after all work of its GPU, and before any later.
+    """Wrap a function of a cupy array so that the array's GPU is synchronized before and after.
 
-    The program may use the array on any stream.
+    The program may use the array on any stream. Without the first wait a checkpoint could miss a
+    step's last kernels, and without the second the next step could overtake the copy.
     """
 
     def ordered(x: Any, *arguments: Any) -> Any:
@@ -115,6 +131,7 @@ def _between_streams(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _cupy_make(values: Array, traits: Sequence[str], like: Any) -> Any:
+    """Return a new cupy array on the GPU of `like`, else of the traits, else on the current one."""
     cupy = sys.modules["cupy"]
     device = cupy.cuda.Device(number_in(traits, GPU)) if like is None else like.device
     with device:
@@ -129,6 +146,7 @@ def is_dtensor(x: Any) -> bool:
 def _local(x: Any) -> Any:
     """Return this rank's part of a tensor, after the collective that makes it has ended."""
     x = x.detach().to_local() if is_dtensor(x) else x
+    # An asynchronous collective returns a tensor subclass whose values are valid only after `wait`.
     return x.wait() if hasattr(x, "wait") else x
 
 
@@ -140,6 +158,7 @@ def _torch_traits(x: Any) -> list[str]:
     torch = sys.modules["torch"]
     if is_dtensor(x):
         return [*_torch_traits(_local(x)), DTENSOR]
+    # A subclass may hold more than its elements, or no values yet, as a lazy module's parameter.
     if type(x) not in (torch.Tensor, torch.nn.Parameter):
         raise TypeError(f"a {type(x).__name__}; track plain tensors or DTensors")
     if x.layout != torch.strided or x.is_quantized or x.is_meta or x.is_nested:
@@ -150,6 +169,7 @@ def _torch_traits(x: Any) -> list[str]:
 
 @functools.cache
 def _torch_dtype(dtype: Any) -> np.dtype:
+    """Return numpy's dtype of the same name. ml_dtypes teaches numpy bfloat16 and float8."""
     try:
         return np.dtype(str(dtype).removeprefix("torch."))
     except TypeError:
@@ -174,6 +194,7 @@ def _between_torch_streams(function: Callable[..., Any]) -> Callable[..., Any]:
 
 def _torch_host(x: Any) -> Array:
     dtype = _torch_dtype(x.dtype)
+    # `numpy()` refuses a tensor whose conjugation or negation is still pending.
     x = _local(x).detach().cpu().resolve_conj().resolve_neg()
     if dtype.isbuiltin != 1:  # such as bf16, which PyTorch does not give to numpy
         x = x.view(getattr(sys.modules["torch"], f"int{8 * dtype.itemsize}"))
@@ -181,13 +202,18 @@ def _torch_host(x: Any) -> Array:
 
 
 def _torch_copy(x: Any, spare: Any) -> Any:
+    # The program may have moved the tensor to another device since the last copy.
     if spare is None or spare.device != x.device:
         return x.detach().clone()
     return spare.copy_(x.detach())
 
 
 def _tensor_of(values: Array) -> Any:
-    """Return a copy of a numpy array as a tensor on the CPU."""
+    """Return a copy of a numpy array as a tensor on the CPU.
+
+    `from_numpy` shares memory, and `values` may be a view of the checkpoint's bytes or of the copy
+    for recovery, which training must not change.
+    """
     torch = sys.modules["torch"]
     copy = np.array(values, order="C")
     if values.dtype.isbuiltin == 1:
@@ -207,6 +233,7 @@ def _torch_write(x: Any, values: Array) -> bool:
     )
     if (is_expanded and x.numel()) or x.is_inference():
         return False
+    # Autograd forbids writing into a leaf that requires a gradient, but not into a detached alias.
     x.detach().copy_(_tensor_of(values))
     if x.is_leaf and x.grad is not None:
         # A repeated step must not add to the gradient of its first attempt.
@@ -226,7 +253,10 @@ def _torch_make(values: Array, traits: Sequence[str], like: Any) -> Any:
 
 
 def require_present(x: Any) -> None:
-    """Raise TypeError unless this process has all values of an array of JAX."""
+    """Raise TypeError unless this process has all values of an array of JAX.
+
+    Reading such an array would fail later, with an error of JAX that names no tracked value.
+    """
     if isinstance(x, sys.modules["jax"].core.Tracer):
         raise TypeError("a tracer of JAX; call track outside of jit")
     if x.is_deleted():
@@ -241,6 +271,7 @@ def require_present(x: Any) -> None:
 
 
 def _jax_traits(x: Any) -> list[str]:
+    """Note a weak type, since it decides the dtype of results, which a resume must not change."""
     require_present(x)
     return ["weak_type"] if x.weak_type else []
 
@@ -248,10 +279,13 @@ def _jax_traits(x: Any) -> list[str]:
 def _jax_make(values: Array, traits: Sequence[str], like: Any) -> Any:
     """Return a new JAX array with these values, placed like the array `like` if that fits."""
     jax = sys.modules["jax"]
+    # Copy first: on the CPU, JAX may share the memory of a numpy array.
     array = jax.numpy.asarray(np.array(values))
     if "weak_type" in traits:  # only a Python number makes a weak type, and an update keeps it
         zero = values.dtype.type(0).item()
         array = jax.numpy.full(values.shape, zero).at[...].set(array)
+    # `device_put` commits an array to its devices, so an uncommitted one is left free to move. A
+    # sharding may not fit another shape.
     if like is not None and like.committed and like.shape == values.shape:
         return jax.device_put(array, like.sharding)
     return array
@@ -304,7 +338,10 @@ LIBRARIES = {library.module: library for library in (_NUMPY, _CUPY, _TORCH, _JAX
 
 @functools.lru_cache(256)
 def library_of(cls: type) -> ArrayLibrary | None:
-    """Return the library whose arrays have this class; None if there is none."""
+    """Return the library whose arrays have this class; None if there is none.
+
+    It is cached because `Run.repeat` asks for every array of the state in every step.
+    """
     for library in LIBRARIES.values():
         if is_subclass(cls, library.module, library.array_class):
             return library
@@ -329,7 +366,10 @@ def dtype_and_shape(x: Any) -> tuple[np.dtype, tuple[int, ...]]:
 
 
 def as_bytes(values: Array) -> Array:
-    """Return the bytes of a numpy array in C order, as int8; a view if it is contiguous."""
+    """Return the bytes of a numpy array in C order, as int8; a view if it is contiguous.
+
+    int8 is the dtype of the two arrays of a checkpoint (see encoding.py).
+    """
     return np.ascontiguousarray(values).reshape(-1).view(np.int8)
 
 
@@ -344,7 +384,10 @@ def copy_array(x: Any, spare: Any) -> Any:
 
 
 def require_imported(module: str, path: str) -> None:
-    """Raise CheckpointError unless arrays of this library can be made."""
+    """Raise CheckpointError unless arrays of this library can be made.
+
+    A resume checks this before it restores anything, since this module imports no library.
+    """
     if module not in sys.modules:
         raise CheckpointError(
             f"{path}: expected {module} to be imported, since the checkpoint has an array of it; "

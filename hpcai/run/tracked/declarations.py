@@ -1,4 +1,8 @@
-"""How state is spread over the ranks: replicated, unless declared `sharded` or `per_rank`."""
+"""How state is spread over the ranks: replicated, unless declared `sharded` or `per_rank`.
+
+Only the program knows whether values that differ between ranks are a bug, parts of one array, or
+each rank's own. A checkpoint must know too, to resume on another number of ranks.
+"""
 
 from __future__ import annotations
 
@@ -9,12 +13,15 @@ from hpcai.common.arguments import integer, one_of, require
 MergeRule = Literal["sum", "mean", "max", "min", "first", "reset"]
 
 MAX_DIMS = 64
+"""numpy's limit on the dimensions of an array, and so on a sharded axis."""
 
 
 class Declaration(NamedTuple):
     """How the state of one name is spread.
 
     Attributes:
+        spread: "a reducer" is the per-rank state of a GradientReducer, which merges it by itself.
+            Checkpoints store these strings, and messages print them.
         axis: the axis along which sharded state is split.
         merge: the rule by which per-rank state goes to another number of ranks.
     """
@@ -45,9 +52,11 @@ class Declared:
 def is_sharded_object(value: Any) -> bool:
     """Return whether an object is sharded without a declaration.
 
-    Its `state_dict` has this rank's parts along its `sharded_axis`, among the ranks of its `comm`.
+    The `state_dict` of such an object has this rank's parts along `sharded_axis`, among the ranks
+    of `comm`. So hpcai's embedding tables can be tracked without this package importing them.
     """
-    return {"sharded_axis", "comm"} <= {*dir(value)}  # some objects answer every name
+    # Not `hasattr`, since the `__getattr__` of some objects answers every name.
+    return {"sharded_axis", "comm"} <= {*dir(value)}
 
 
 def sharded(value: Any, axis: int = 0) -> Declared:

@@ -1,6 +1,10 @@
 """Trees as JSON, without their arrays' values.
 
-Nothing in it names code, so reading a checkpoint runs none.
+The JSON names no class or function, so reading a checkpoint runs no code, unlike a pickle.
+
+A checkpoint has only two arrays, SHARED and PARTS, so that its manifest grows with neither leaves
+nor ranks. The *index* is the JSON that describes each name. A *record* is what one rank has saved
+of a per-rank name. An *area* is the range of bytes in which an array's offset counts.
 """
 
 from __future__ import annotations
@@ -27,7 +31,7 @@ RECORD = "record"
 """Stands for the record of a rank, in an ArrayAddress."""
 
 MIN_JSON_BYTES = 256
-"""JSON is padded to at least this length (see `json_bytes`)."""
+"""JSON is padded to at least this length, so that short texts all have one size (`json_bytes`)."""
 
 
 class RecordLocation(NamedTuple):
@@ -73,6 +77,7 @@ def encode(tree: StateNode, path: str, addresses: dict[str, ArrayAddress]) -> li
     """Return a tree as JSON values. `addresses` says where its arrays are, by path."""
     if tree.kind == ARRAY:
         return [ARRAY, addresses[path], tree.traits]
+    # Pairs, since the keys of a JSON object can only be strings.
     members = [
         [_encode_plain(key), encode(member, path_of(path, key), addresses)]
         for key, member in tree.members.items()
@@ -82,6 +87,9 @@ def encode(tree: StateNode, path: str, addresses: dict[str, ArrayAddress]) -> li
 
 def decode(encoded: list[Any], content_at: Callable[[ArrayAddress], Any]) -> StateNode:
     """Return the tree of `encode`, with content_at(address) for each array.
+
+    Libraries, dtypes and kinds are checked here, so that a checkpoint of a newer version is refused
+    before anything is restored.
 
     Raises: ValueError, TypeError or LookupError.
     """
@@ -104,7 +112,8 @@ def decode(encoded: list[Any], content_at: Callable[[ArrayAddress], Any]) -> Sta
 def json_bytes(value: Any) -> Array:
     """Return JSON as bytes.
 
-    Spaces pad it to a power of two, so that most checkpoints reuse the memory of the one before.
+    The writer reuses its buffer only while all sizes stay the same, and the JSON's length changes
+    with every number in it. So spaces pad it to a power of two.
     """
     text = json.dumps(value, separators=(",", ":")).encode()
     power_of_two = 1 << (len(text) - 1).bit_length()
@@ -112,6 +121,7 @@ def json_bytes(value: Any) -> Array:
 
 
 def _checked_dtype(name: str) -> np.dtype:
+    """Return the dtype of this name. Refuse objects: a file's bytes would be taken for pointers."""
     dtype = np.dtype(name)
     if dtype.hasobject:
         raise ValueError(f"an array of {dtype}")
@@ -119,7 +129,12 @@ def _checked_dtype(name: str) -> np.dtype:
 
 
 def _encode_plain(value: Any) -> Any:
-    """Return a plain value as JSON data, with a tag for each type that JSON lacks."""
+    """Return a plain value as JSON data, with a tag for each type that JSON lacks.
+
+    Types must come back exactly: a tuple that returned as a list could be no dict key, and a numpy
+    scalar that returned as a float would round differently.
+    """
+    # First, since some of numpy's scalars are also instances of float, complex or bytes.
     if isinstance(value, np.generic):
         array = np.asarray(value)
         return {"numpy": [arrays.dtype_name(array.dtype), array.tobytes().hex()]}

@@ -1,7 +1,11 @@
-"""Looks at a loop's function for what a resume would lose. Only messages follow from it.
+"""Looks at the variables of a loop's function for state that a resume would lose.
 
-The variables may hold anything, so their own methods are avoided: these may fail, read data or draw
-random numbers.
+These are guesses, so they lead only to messages, never to another result. The variables may hold
+anything, so their own methods are avoided: those may fail, read data or draw random numbers. That
+is also why types are tested by `type(value)`, where `isinstance` may ask the object.
+
+An object is *kept* if checkpoints hold it, under a tracked name or within one. A *stream* is a
+random generator or a Python generator. `caller` is the frame of the loop's function.
 """
 
 from __future__ import annotations
@@ -28,6 +32,7 @@ LOOP_OVER_IT = "loop over run.batches({name})"
 KEEP_IN_DICT = "keep it in a dict that you pass to run.track()"
 
 COMPARED_ELEMENTS = 64
+"""Only the start of an array is compared. More would catch more changes, but cost larger copies."""
 
 _LOST_STATE_WARNING = (
     "No checkpoint holds {name}, so a resume resets this variable and may train differently. To "
@@ -42,12 +47,20 @@ _LOADERS = [_DATA_LOADER, ("hpcai.data.loading.loader", "Loader")]
 
 
 class ForgottenState:
-    """Made before the first step, from the function's variables and the objects that are kept."""
+    """Finds untracked schedulers, loaders, counters and streams. Made before the first step.
+
+    Schedulers and loaders are named at once. Numbers and streams are named only if they change,
+    since most are constants or unused. `has_data` says that checkpoints already hold a position in
+    the data, so that other loaders and iterators need no warning.
+    """
 
     def __init__(self, caller: FrameType, kept: Sequence[Any], has_data: bool):
         self._caller = caller
         self._zeros: list[str] = []  # a counter or a sum, if the step changes it
+        # implicit.py saves the global generators.
         kept_ids = set(map(id, [*kept, *generators.global_ones().values()]))
+        # Schedulers are compared by their optimizer, since a tracked SequentialLR also saves the
+        # schedulers within it.
         scheduled = [_optimizer_of(value) for value in kept if _is_one_of(value, _SCHEDULER)]
         self._advice: dict[str, str] = {}
         self._streams: dict[str, tuple[Any, str]] = {}
@@ -64,7 +77,7 @@ class ForgottenState:
                 self._streams[name] = (value, _progress(value))
 
     def warnings(self, tracked: Container[str]) -> list[str]:
-        """Return a line for each such variable. Call it after the first step."""
+        """Return a warning for each forgotten variable. Call it after the first step."""
         variables = variables_of(self._caller)
         for name in self._zeros:
             value = variables.get(name)
@@ -73,7 +86,7 @@ class ForgottenState:
         return self.warnings_of_streams()
 
     def warnings_of_streams(self) -> list[str]:
-        """Return these lines without those of counters, which may change rightly between steps."""
+        """Return the warnings without checking counters, which may rightly change between steps."""
         for name, (stream, before) in self._streams.items():
             if _progress(stream) != before:
                 self._advice[name] = LOOP_OVER_IT if inspect.isgenerator(stream) else TRACK_IT
@@ -86,18 +99,21 @@ class ForgottenState:
 class ForgottenObjects:
     """Watches the optimizers, models and averages among a function's variables that are not kept.
 
-    They may change only after many steps, as an average of weights does.
+    They may change only after many steps, as an average of weights does, so they are compared
+    again at checkpoints. One that never changes, such as a frozen teacher, needs no warning.
     """
 
     def __init__(self, caller: FrameType, kept: Sequence[Any]):
         self._caller = caller
+        # An untracked wrapper, such as DDP around a tracked model, loses nothing. It is recognized
+        # by the tensors or the `param_groups` that it shares with a kept object.
         tensors = (x for value in filter(kinds.is_module, kept) for x in _arrays_in(value))
         groups = (value.param_groups for value in filter(kinds.is_optimizer, kept))
         self._kept = set(map(_identity, [*kept, *tensors, *groups]))
         self._digests = self._present_digests()
 
     def warnings(self, tracked: Container[str]) -> list[str]:
-        """Return a line for each that has changed."""
+        """Return a warning for each object that has changed since the loop began."""
         present = self._present_digests() if self._digests else {}
         return [
             _LOST_STATE_WARNING.format(name=name, advice=TRACK_IT)
@@ -106,7 +122,9 @@ class ForgottenObjects:
         ]
 
     def _present_digests(self) -> dict[str, str]:
+        """Return a digest of each variable that looks like training state, by its type or name."""
         variables = variables_of(self._caller)
+        # A loop in a trainer's method has its state in attributes.
         for name, value in _attributes(variables.get("self")).items():
             variables[f"self.{name}"] = value
         return {
@@ -123,9 +141,11 @@ class ForgottenObjects:
             return ""
         found = []
         if kinds.is_optimizer(value):
+            # Plain SGD has no state, but a scheduler may change its learning rate.
             found = [repr(group.get("lr")) for group in value.param_groups]
             value = value.state
         elif hasattr(type(value), "state_dict") and not kinds.is_module(value):
+            # Not `state_dict()`, which may be collective, while only rank 0 looks.
             value = _attributes(value)
         own = (x for x in _arrays_in(value) if _identity(x) not in self._kept)
         found += map(_first_elements, itertools.islice(own, unsaved.MAX_VALUES))
@@ -133,14 +153,18 @@ class ForgottenObjects:
 
 
 class CarriedNumbers:
-    """Watches the numbers that a loop over `Run.epochs` reads before it assigns them."""
+    """Watches the numbers that a loop over `Run.epochs` reads before it assigns them.
+
+    Such a number, as the best loss so far, passes from epoch to epoch, and a resume resets it. A
+    number that each epoch assigns first is computed again.
+    """
 
     def __init__(self, caller: FrameType):
         self._caller = caller
         self._numbers = _numbers_read_first(caller)
 
     def warnings(self, tracked: Container[str]) -> list[str]:
-        """Return a line for each that has changed."""
+        """Return a warning for each of these numbers that has changed."""
         variables = variables_of(self._caller)
         return [
             _LOST_STATE_WARNING.format(name=name, advice=KEEP_IN_DICT)
@@ -151,9 +175,11 @@ class CarriedNumbers:
 
 @advisory(dict)
 def _numbers_read_first(caller: FrameType) -> dict[str, Any]:
+    """Return the numbers whose first use in the bytecode after the present call is a read."""
     first_use: dict[Any, str] = {}
     for one in dis.get_instructions(caller.f_code):
         if one.offset > caller.f_lasti and re.search("FAST|NAME|GLOBAL|DEREF", one.opname):
+            # Python 3.13 fuses two accesses into one instruction, such as STORE_FAST_LOAD_FAST.
             names = one.argval if isinstance(one.argval, tuple) else [one.argval]
             for name, use in zip(names, re.findall("LOAD|STORE", one.opname), strict=False):
                 first_use.setdefault(name, use)
@@ -166,6 +192,7 @@ def _numbers_read_first(caller: FrameType) -> dict[str, Any]:
 
 @advisory(str)
 def _first_elements(x: Any) -> str:
+    """Return the start of an array as hexadecimal digits. Not collective: only rank 0 looks."""
     x = x._local_tensor if arrays.is_dtensor(x) else x
     kinds.describe(x, "")  # raises for an array that spans processes, whose reshape is collective
     return arrays.host(x.reshape(-1)[:COMPARED_ELEMENTS]).tobytes().hex()
@@ -182,7 +209,10 @@ def stored_members(value: Any) -> Iterable[Any] | None:
 
 
 def _arrays_in(value: Any, depth: int = 4) -> Iterator[Any]:
-    """Yield the arrays of a module or a container. A `state_dict` might be collective."""
+    """Yield the arrays of a module or a container, without a `state_dict`, which may be collective.
+
+    The limits on depth and length end cycles, and bound the time spent on a container of data.
+    """
     cls: type = type(value)
     if kinds.is_module(value):
         yield from itertools.chain(value.parameters(), value.buffers())
@@ -194,12 +224,14 @@ def _arrays_in(value: Any, depth: int = 4) -> Iterator[Any]:
 
 
 def _attributes(value: Any) -> dict[str, Any]:
+    """Return `vars(value)` without running the class's attribute hooks; {} if it has no dict."""
     return object.__getattribute__(value, "__dict__") if type(value).__dictoffset__ else {}
 
 
 def _identity(value: Any) -> int:
     """Return the address of an object; of a tensor, that of its memory, which aliases share."""
     if arrays.is_subclass(type(value), "torch", "Tensor"):
+        # A sparse tensor has no such address, and all empty or meta tensors have the address 0.
         with contextlib.suppress(RuntimeError, ValueError):
             return value.data_ptr() or id(value)
     return id(value)
@@ -212,13 +244,19 @@ def has_loader(kept: Iterable[Any]) -> bool:
 
 @advisory(bool)
 def saves_files(caller: FrameType) -> bool:
-    """Return whether a function looks as if it saved something."""
+    """Return whether a function looks as if it saved something.
+
+    A resume runs the code between loops again, which could overwrite an earlier phase's file.
+    """
     return any(name.startswith(("save", "dump")) for name in caller.f_code.co_names)
 
 
 @advisory(bool)
 def zips(caller: FrameType) -> bool:
-    """Return whether a loop looks as if it took its batches from an iterator."""
+    """Return whether a loop looks as if it took its batches from an iterator.
+
+    A program that skips finished batches by zip or islice may get another shuffle after a resume.
+    """
     code = caller.f_code
     return "islice" in code.co_names or "zip(" in linecache.getline(
         code.co_filename, caller.f_lineno
@@ -227,14 +265,20 @@ def zips(caller: FrameType) -> bool:
 
 @advisory(bool)
 def counts_epochs(caller: FrameType) -> bool:
-    """Return whether a call of `Run.epochs` looks as if it stood within enumerate or zip."""
+    """Return whether a call of `Run.epochs` looks as if it stood within enumerate or zip.
+
+    Both start at their first item again after a resume, while `Run.epochs` skips finished epochs.
+    """
     line = linecache.getline(caller.f_code.co_filename, caller.f_lineno)
     return bool(re.search(r"\b(enumerate|zip)\(.*\.epochs\(", line))
 
 
 @advisory(bool)
 def discards_result(caller: FrameType) -> bool:
-    """Return whether the call that this frame is making is a statement of its own."""
+    """Return whether the call that this frame is making is a statement of its own.
+
+    A program that drops the result of `track` never sees values that cannot be restored in place.
+    """
     later = (one for one in dis.get_instructions(caller.f_code) if one.offset > caller.f_lasti)
     return next(later).opname == "POP_TOP"
 
@@ -248,4 +292,8 @@ def _is_one_of(value: Any, *classes: tuple[str, str]) -> bool:
 
 
 def _progress(stream: Any) -> str:
+    """Return a string that changes when a stream is used.
+
+    A Python generator shows no position, only whether it has started or ended.
+    """
     return inspect.getgeneratorstate(stream) if inspect.isgenerator(stream) else digest_of(stream)

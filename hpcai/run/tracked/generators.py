@@ -1,4 +1,9 @@
-"""Random generators: how their state is read and set, and how they get a new seed."""
+"""Random generators: how their state is read and set, and how they get a new seed.
+
+A *stream* is the sequence of numbers that a generator will draw. The *global* generators are those
+behind functions such as `np.random.rand` and PyTorch's dropout. Generators are always changed in
+place, since the program and its libraries hold references to them.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,8 @@ CUDA = "torch.cuda"
 class GeneratorType(NamedTuple):
     """A class of generators.
 
-    `algorithm(generator)` returns its algorithm's name, since the state of one fits no other.
+    `algorithm(generator)` returns the name of the algorithm. A resume compares that name, since
+    the state of one algorithm fits no other.
     """
 
     module: str
@@ -41,6 +47,7 @@ def _set_numpy_state(generator: np.random.Generator, state: dict[str, Any]) -> N
 
 
 def _seed_numpy(generator: np.random.Generator, seed: int) -> None:
+    """Seed a Generator in place. It has no `seed` method, so it takes a new one's state."""
     fresh = type(generator.bit_generator)(seed)
     generator.bit_generator.state = fresh.state
 
@@ -60,6 +67,7 @@ GENERATORS = (
         algorithm=lambda generator: generator.get_state(legacy=False)["bit_generator"],
         get_state=lambda generator: generator.get_state(legacy=False),
         set_state=lambda generator, state: generator.set_state(state),
+        # RandomState refuses seeds of more than 32 bits.
         seed=lambda generator, seed: generator.seed(seed % 2**32),
     ),
     GeneratorType(
@@ -85,11 +93,15 @@ def type_of(value: Any) -> GeneratorType | None:
     """Return the type of a generator that has a state; None for any other value."""
     cls = type(value)
     types = (known for known in GENERATORS if arrays.is_subclass(cls, known.module, known.name))
+    # SystemRandom derives from Random, but draws from the operating system, and `getstate` raises.
     return None if cls is random.SystemRandom else next(types, None)
 
 
 def global_ones(on_gpu: bool = False) -> dict[str, Any]:
-    """Return the generators behind the functions of `random`, numpy and, if imported, PyTorch."""
+    """Return the generators behind the functions of `random`, numpy and, if imported, PyTorch.
+
+    They are returned as objects, some by private names, so that GENERATORS serves them too.
+    """
     found = {"random": vars(random)["_inst"], "numpy": np.random.mtrand._rand}
     if torch := sys.modules.get("torch"):
         found["torch"] = torch.default_generator
@@ -105,7 +117,10 @@ def global_states() -> dict[str, Any]:
 
 
 def set_global_states(states: Mapping[str, Any]) -> None:
-    """Continue from a result of `global_states`."""
+    """Continue from a result of `global_states`.
+
+    A generator without a state is left alone: PyTorch may have been imported only since then.
+    """
     for name, generator in global_ones().items():
         if name in states and (known := type_of(generator)):
             known.set_state(generator, states[name])
@@ -114,19 +129,26 @@ def set_global_states(states: Mapping[str, Any]) -> None:
 def of_gpus() -> Sequence[Any]:
     """Return PyTorch's generator of each GPU; none before CUDA is used, and in a forked worker.
 
-    Their states lie on the host, so reading and setting them touches no GPU.
+    Their states lie on the host, so using them makes no CUDA context on another rank's GPU.
     """
     torch = sys.modules.get("torch")
     return torch.cuda.default_generators if torch and torch.cuda.is_initialized() else ()
 
 
 def name_of_gpu(number: int) -> str:
-    """Return the name of a GPU's generator."""
+    """Return the name of a GPU's generator.
+
+    The first has no number, as the only GPU generator in the checkpoints of version 0.5.
+    """
     return f"{CUDA}:{number}" if number else CUDA
 
 
 def keep(generators: Iterable[Any]) -> Callable[[], None]:
-    """Return a function that puts generators back into their present state."""
+    """Return a function that puts generators back into their present state.
+
+    It undoes draws that an uninterrupted run would not make, such as those of a failed step, or of
+    a loader that a resume starts once more.
+    """
     kept = [(known, one, known.get_state(one)) for one in generators if (known := type_of(one))]
 
     def put_back() -> None:
@@ -137,31 +159,43 @@ def keep(generators: Iterable[Any]) -> Callable[[], None]:
 
 
 def mixed(*numbers: int | str) -> int:
-    """Return a seed of 52 bits that depends on all these numbers."""
+    """Return a seed of 52 bits that depends on all these numbers.
+
+    A sum would give seed 1 in epoch 0 the stream of seed 0 in epoch 1. Python's `hash` of a string
+    differs between processes.
+    """
     return int(checksum(" ".join(map(str, numbers)).encode())[:13], 16)
 
 
 def branched(number: int, others: Sequence[Any] = ()) -> contextlib.AbstractContextManager[None]:
-    """Return a context as `seeded` does, whose seed also follows the generators' present states.
+    """Return a context like `seeded`, whose seed also depends on the generators' present states.
 
-    So ranks that the program has seeded differently draw other numbers in it, and others the same.
+    So ranks that the program has seeded differently draw different numbers within the context, and
+    ranks that it has seeded alike draw the same.
     """
     present = [*global_ones().values(), *others]
     states = [known.get_state(one) for one in present if (known := type_of(one))]
+    # The `repr` of a long tensor leaves out most elements.
     lists = [state.tolist() if hasattr(state, "tolist") else state for state in states]
     return seeded(number, mixed(repr(lists)), others=others)
 
 
 @contextlib.contextmanager
 def seeded(*numbers: int, others: Iterable[Any] = ()) -> Iterator[None]:
-    """Within this context the global generators and `others` have streams of these numbers."""
+    """Seed the global generators and `others` from these numbers, and put them back afterward.
+
+    A shuffle or a random transform within the context then depends on the numbers alone, so a
+    resume can repeat it, and it does not shift the program's own streams.
+    """
     generators = [*global_ones().values(), *others]
     put_back = keep([*generators, *of_gpus()])
     try:
         for index, generator in enumerate(generators):
             if known := type_of(generator):
+                # With one seed for all, generators of the same algorithm would draw alike.
                 known.seed(generator, mixed(index, *numbers))
-        for generator in of_gpus():  # alike, since the ranks have different ones
+        # All GPUs get one seed, since the result must not depend on which GPU a rank uses.
+        for generator in of_gpus():
             generator.manual_seed(mixed(CUDA, *numbers))
         yield
     finally:

@@ -1,7 +1,10 @@
-"""A rank's GPUs. They are those of its tracked arrays, whichever GPU is the current one.
+"""Which GPUs a rank uses: those of its tracked arrays, since a program need not call `set_device`.
 
 A GPU's number differs between ranks and between starts. So checkpoints name a GPU by its *slot*:
 0 for the first on which the rank has tracked an array, 1 for the second, and so on.
+
+A GPU's *offset* is its number minus that of the current GPU. Offsets let a resume guess the slots'
+GPUs before any tracked array shows them.
 """
 
 from __future__ import annotations
@@ -15,14 +18,17 @@ from hpcai.run.tracked import arrays, dtensors, kinds
 from hpcai.run.tracked.tree import StateNode, nodes, with_traits
 
 SLOT = "slot "
-"""Begins the trait of a saved array that was not in slot 0."""
+"""Begins the trait with a saved array's slot. Without it the slot is 0, as in older checkpoints."""
 
 
 class RankGpus:
-    """The GPUs of one rank. No method is collective, or makes a context on another GPU.
+    """The GPUs of one rank.
+
+    No method is collective. None makes a CUDA context on another GPU, where the context would take
+    memory from another rank.
 
     Attributes:
-        own: the numbers of those with tracked arrays by slot, each with the library that uses it.
+        own: the numbers of the GPUs with tracked arrays, in slot order, each with its library.
         saved_offsets: the checkpoint's `offsets`. They stand in while no array shows a slot's GPU.
     """
 
@@ -30,35 +36,45 @@ class RankGpus:
         self.own: dict[int, str] = {}
         self.saved_offsets: list[int] = []
         self._made: dict[str, tuple[int, int]] = {}  # slot and GPU of what a resume adds, by path
-        self._optimizers: dict[str, list[Any]] = {}  # their devices when they were restored
+        self._optimizers: dict[str, list[Any]] = {}  # their parameters' devices at the restore
 
     def note(self, trees: Mapping[str, StateNode]) -> None:
-        """Add the GPUs of these names."""
+        """Give a slot to each GPU on which these trees have arrays. Known GPUs keep theirs."""
         self.own |= self._of_arrays(trees)
 
     def begin_loop(self, trees: Mapping[str, StateNode]) -> None:
-        """Take the GPUs of all names. Restored state follows a model that has moved since."""
+        """Find the rank's GPUs again, and move restored state to where the model is.
+
+        A program may call `model.cuda()` between `track` and its loop. The optimizer's state and
+        the arrays that the resume has made would otherwise stay behind on another device.
+        """
         for path, node in _all_nodes(trees):
             if path in self._optimizers and kinds.is_optimizer(node.source):
                 self._follow_parameters(path, node.source)
         present = dict(self._of_arrays(trees))
+        # GPUs without arrays lose their slots, and the others keep their order.
         self.own = {gpu: present[gpu] for gpu in self.own if gpu in present} | present
         order = self.by_slot()
         for path, node in _all_nodes(trees):
             if path in self._made and "is_cuda" in node.traits:
                 slot, gpu = self._made[path]
+                # A tensor that the program has moved itself stays. Assigning `data` keeps the
+                # object, to which the program may refer.
                 if self.own and node.source.device.index == gpu != order[slot]:
                     node.source.data = node.source.data.cuda(order[slot])
                     self._made[path] = slot, order[slot]
 
     def end_resume(self) -> None:
-        """Let any stream see the restored arrays, and leave their places to the program."""
+        """Wait for the restored arrays, which any stream may read next, and stop moving them."""
         self.wait()
         self._made.clear()
         self._optimizers.clear()
 
     def wait(self) -> None:
-        """Wait for all streams, also for their copies to the host."""
+        """Wait for all streams of the rank's GPUs, since a step may have left work on any stream.
+
+        Tensors on the host need that too: a non-blocking copy may still be filling them.
+        """
         for gpu, library in self.own.items():
             if library == "cupy":
                 sys.modules["cupy"].cuda.Device(gpu).synchronize()
@@ -66,7 +82,11 @@ class RankGpus:
                 sys.modules["torch"].cuda.synchronize(gpu)
 
     def by_slot(self, also_used: Iterable[int] = ()) -> list[int]:
-        """Return the numbers of all visible GPUs. `also_used` come next after the rank's own."""
+        """Return the numbers of all visible GPUs, in slot order.
+
+        The rank's own come first, then `also_used`, then those at the checkpoint's offsets. The
+        rest follow, so that a slot has a GPU even if the program has not used one for it yet.
+        """
         count, current = _count_and_current(asks_cupy=bool(self.own or self.saved_offsets))
         if not count:
             return []
@@ -77,19 +97,24 @@ class RankGpus:
         return list(dict.fromkeys([*own, *sorted(also_used, key=others.index), *others]))
 
     def with_slots(self, tree: StateNode, name: str) -> StateNode:
-        """Return a program's tree as it is saved."""
+        """Return a program's tree for saving, with the slot of each array on a GPU as a trait."""
         self.note({name: tree})
         slots = {gpu: f"{SLOT}{slot}" for slot, gpu in enumerate(self.own) if slot}
         return with_traits(tree, name, lambda _, node: slots.get(_gpu_of(node), ""))
 
     def placed(self, saved: StateNode, name: str, current: StateNode) -> StateNode:
-        """Return a saved tree in which the arrays that the program lacks name their device."""
+        """Return a saved tree in which the arrays that the program lacks name their device.
+
+        An array that the program has stays on its device. The others, such as a new optimizer's
+        moments, go to their parameter's device, else to their slot's GPU, else to the CPU.
+        """
         present = dict(nodes(current, name))
         parameters = dtensors.templates(current, name)
         for path, node in present.items():
             if kinds.is_optimizer(node.source):
                 self._optimizers[path] = [x.device for x in _parameters(node.source)]
 
+        # Lazy, so that a resume without arrays of a GPU does not initialize CUDA.
         @functools.cache
         def slots_of(library: str) -> list[int]:
             if library == "cupy":
@@ -108,6 +133,7 @@ class RankGpus:
                 return f"{arrays.GPU}{parameter.get_device()}"
             if not (order := slots_of(node.library_name)):
                 return ""
+            # The rank may see fewer GPUs than at the checkpoint.
             slot = (arrays.number_in(node.traits, SLOT) or 0) % len(order)
             self._made[path] = slot, order[slot]
             return f"{arrays.GPU}{order[slot]}"
@@ -115,7 +141,11 @@ class RankGpus:
         return with_traits(saved, name, device_of)
 
     def _of_arrays(self, trees: Mapping[str, StateNode]) -> Iterator[tuple[int, str]]:
-        """Yield the GPU and the library of each array that the program has placed itself."""
+        """Yield the GPU and the library of each array that the program has placed itself.
+
+        Arrays that a resume has placed do not count, or a wrong guess would confirm itself. For
+        that reason an optimizer counts by its parameters, and not by its restored state.
+        """
         optimizers = tuple(f"{path}[" for path in self._optimizers)
         for path, node in _all_nodes(trees):
             if kinds.is_optimizer(node.source):
@@ -130,6 +160,7 @@ class RankGpus:
         devices = [x.device for x in _parameters(optimizer)]
         if devices != self._optimizers[path]:
             self._optimizers[path] = devices
+            # ZeroRedundancyOptimizer's own `state_dict` fails unless all ranks have gathered it.
             local = optimizer.optim if kinds.is_zero_optimizer(optimizer) else optimizer
             local.load_state_dict(local.state_dict())
 
@@ -141,7 +172,10 @@ def offsets(numbers: list[int]) -> list[int]:
 
 
 def start_cuda() -> bool:
-    """Have PyTorch make its GPUs' generators, but no context. Return whether it has GPUs."""
+    """Have PyTorch make its GPUs' generators, but no context. Return whether it has GPUs.
+
+    PyTorch initializes CUDA lazily, and a resume may come before the program's first use.
+    """
     torch = sys.modules.get("torch")
     if not (torch and torch.cuda.is_available()):
         return False
@@ -150,6 +184,10 @@ def start_cuda() -> bool:
 
 
 def _count_and_current(asks_cupy: bool) -> tuple[int, int]:
+    """Return the number of visible GPUs and the current one; (0, 0) if CUDA is not in use.
+
+    cupy is asked only if `asks_cupy`, since a program may have imported it without using a GPU.
+    """
     torch, cupy = sys.modules.get("torch"), sys.modules.get("cupy")
     if torch and torch.cuda.default_generators:  # empty until CUDA is used
         return len(torch.cuda.default_generators), torch.cuda.current_device()

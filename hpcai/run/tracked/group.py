@@ -1,4 +1,7 @@
-"""The ranks that track state together, with the collectives that only tracking needs."""
+"""The ranks that track state together, with the collectives that only tracking needs.
+
+Ranks compare state by *digests*, short hashes of its members, so that no array has to be sent.
+"""
 
 from __future__ import annotations
 
@@ -24,13 +27,17 @@ class StateRanks:
         self._messages: Any = None  # a duplicate, whose messages cannot mix with the program's
 
     def on_all(self, work: Callable[[], T]) -> T:
-        """Return this rank's result of `work`. If it fails anywhere, all raise the same error."""
+        """Return this rank's result of `work`. If it fails anywhere, all raise the same error.
+
+        With different errors the ranks could reach different handlers, and deadlock there.
+        """
         return votes.on_all(self.comm, work, same_error=True)
 
     def offsets(self, lengths: Sequence[int]) -> tuple[list[int], list[int]]:
         """Return for each of these lengths its sum over the lower ranks, and over all ranks.
 
-        It is a prefix sum by recursive doubling, which costs log P messages.
+        That tells a rank where its part lies in a checkpoint. It is a prefix sum by recursive
+        doubling: log P messages for P ranks, where an all-gather would give each rank P rows.
         """
         local = np.array(lengths, np.int64)
         sums = local.copy()
@@ -47,6 +54,7 @@ class StateRanks:
             for message in pending:
                 message.wait()
             if self.rank >= distance:
+                # Only after the wait, since the send reads `sums`.
                 sums += received
             distance *= 2
         totals = self.comm.broadcast(sums.copy(), self.size - 1) if local.size else local
@@ -54,6 +62,8 @@ class StateRanks:
 
     def difference(self, digests: Mapping[str, str]) -> str:
         """Return a message about a path whose digest differs from rank 0's on some rank, or ""."""
+        # The ranks nearly always agree, so one digest goes first. The whole dict is sent only to
+        # name the path that differs.
         overall = digest_of_all(digests)
         if not votes.any_true(self.comm, self.comm.broadcast_object(overall) != overall):
             return ""
@@ -70,7 +80,10 @@ class StateRanks:
         return votes.first(self.comm, message) or ""
 
     def common(self, digests: Mapping[str, str]) -> set[str]:
-        """Return the paths that have the same digest on all ranks."""
+        """Return the paths that have the same digest on all ranks.
+
+        Per-rank state stores such arrays once, as the weights beside a BatchNorm's buffers.
+        """
         return set(self.comm.allreduce_object(digests, _equal_items))
 
 

@@ -1,8 +1,13 @@
 """State that checkpoints hold although no program names it, as far as the steps change it.
 
 That is the libraries' global generators, the flags `requires_grad` and `training` of tracked
-PyTorch objects, and gradients that accumulate over several steps. Each rank has its own, and also
-its own history of replayed loaders.
+PyTorch objects, and gradients that accumulate over several steps. No `state_dict` has these, yet a
+resume without them trains differently. Each rank has its own, and also its own history of replayed
+loaders. What the steps have not changed is left to the restarted program.
+
+A *stream* is a generator's state, as a tree. A *holder* is a module or a leaf tensor, which has one
+of the flags. A *place* names a loop within `Run.epochs`, or an epoch's start, and a *mark* is the
+streams at a place. A *branch* is a new run that begins at another run's checkpoint.
 """
 
 from __future__ import annotations
@@ -30,10 +35,10 @@ from hpcai.run.tracked.tree import (
 )
 
 NAME = "(implicit)"
-"""Its name in a checkpoint."""
+"""The name of this state in a checkpoint. It is no identifier, unlike the keywords of `track`."""
 
 MARK = "at "
-"""The start of the keys under which it has the generators of earlier places."""
+"""Begins the key of a mark, from which a resume repeats the draws after a place (see `mark`)."""
 
 SEEDING = {"torch": "torch.manual_seed", "numpy": "np.random.seed", "random": "random.seed"}
 SEEDING[CUDA] = SEEDING["torch"]
@@ -48,9 +53,10 @@ _FEWER_GPUS_WARNING = (
 
 
 class ImplicitState:
-    """Watches this state from the first loop on.
+    """Watches the implicit state from the first loop on.
 
-    It names a GPU's generator by the GPU's number. Checkpoints and other ranks get its slot.
+    In memory a GPU's generator is named by the GPU's number. Checkpoints and messages to other
+    ranks name it by its slot (see gpus.py), because numbers differ between ranks and starts.
     """
 
     def __init__(self, rank_gpus: gpus.RankGpus) -> None:
@@ -64,7 +70,7 @@ class ImplicitState:
         self._first_flags: dict[str, bool] = {}
         self._changed_flags: set[str] = set()
         self._holders: dict[str, Any] = {}  # PyTorch's modules and leaf tensors, by path
-        self._versions: list[tuple[Any, int]] = []
+        self._versions: list[tuple[Any, int]] = []  # PyTorch's count of each parameter's writes
         self._alike: dict[str, str] = {}  # the digests of generators that all ranks seeded alike
         self.accumulates = False
         self.of_feeds: Callable[[], dict[str, Any]] = dict  # returns more members, by name
@@ -74,6 +80,7 @@ class ImplicitState:
         sources = {path: node.source for name in trees for path, node in nodes(trees[name], name)}
         self._tracked_ids = set(map(id, filter(generators.type_of, sources.values())))
         self._holders = dict(_holders(sources))
+        # Record the flags of new holders, so that later changes show.
         self._flags()
         if not is_in_epoch:
             self._streams_before = self.streams
@@ -81,7 +88,11 @@ class ImplicitState:
         self._note_seeds()
 
     def after_early_step(self) -> None:
-        """Note if the step has left gradients, but has changed none of their parameters."""
+        """Note whether the step has left gradients, but has changed none of their parameters.
+
+        That is gradient accumulation, and a checkpoint may fall between two updates. Other programs
+        need no saved gradients, which are as large as the model.
+        """
         unchanged = [x._version == version for x, version in self._versions if x.grad is not None]
         self.accumulates |= bool(unchanged) and all(unchanged)
         self._versions = [(x, x._version) for x, _ in self._versions]
@@ -89,23 +100,28 @@ class ImplicitState:
     def drawn_alike(self, ranks: StateRanks, made: int) -> list[str]:
         """Return the generators from which all ranks have drawn alike in a start's second step.
 
-        The first step may also shuffle. Collective if `made` is 1.
+        Such ranks get the same dropout masks. The first step proves nothing, since it may also
+        shuffle the data, which all ranks should do alike. `made` counts this start's steps.
+        Collective if `made` is 1.
         """
         states = self._states()
         drawn = [name for name, state in self._alike.items() if states.get(name, state) != state]
         self._alike = {}
         if made == 1 and ranks.size > 1:
-            # Uneven shares leave equally seeded generators in different states.
+            # PyTorch's generators are compared by seed, since uneven shares of a batch leave
+            # equally seeded generators in different states.
             alike = ranks.common(states | self._torch_seeds())
             self._alike = {name: state for name, state in states.items() if name in alike}
         return [name.partition(":")[0] for name in drawn]
 
     @advisory(dict)
     def _states(self) -> dict[str, str]:
+        """Return a digest of each generator, by slot so that ranks can compare them."""
         return self._by_slot({name: digest_of(one) for name, one in self._generators().items()})
 
     @advisory(dict)
     def _torch_seeds(self) -> dict[str, Any]:
+        """Return the seeds of PyTorch's generators. numpy and `random` do not tell theirs."""
         present = self._by_slot(self._generators())
         return {name: present[name].initial_seed() for name in present if "torch" in name}
 
@@ -113,6 +129,8 @@ class ImplicitState:
         """Return what a checkpoint holds, on the host; None if nothing has changed. Collective."""
         present = self._by_slot(self._generators())
         drawn = self._drawn()
+        # Every rank saves the generators that any rank has drawn from, since on another number of
+        # ranks the record of rank 0 stands for all.
         used = ranks.comm.allreduce_object(set(self._by_slot(drawn.members)), operator.or_)
         tensors = self._tensors() if self.accumulates else {}
         state = {
@@ -120,6 +138,7 @@ class ImplicitState:
             "gpus": gpus.offsets(self._gpus_by_slot()),
             "flags": self._flags(),
             "accumulates": self.accumulates,
+            # The default of 1 also skips a gradient that is None. Sparse ones cannot be saved.
             "gradients": {
                 path: x.grad for path, x in tensors.items() if not getattr(x.grad, "is_sparse", 1)
             },
@@ -127,6 +146,7 @@ class ImplicitState:
         state |= self.of_feeds()
         if not votes.any_true(ranks.comm, any(state.values())):
             return None
+        # The seeds join only after the vote, since they are never empty.
         tree = kinds.describe(state | {"seeds": self._by_slot(self._seeds)}, NAME)
         self.streams = drawn
         members = dict(tree.members)
@@ -135,7 +155,7 @@ class ImplicitState:
         return on_host(tree._replace(members=members))
 
     def begin_resume(self, saved: SavedState) -> None:
-        """Read which GPUs the rank had. Collective."""
+        """Read which GPUs the rank had, before the first array is placed on one. Collective."""
         if NAME in saved.index:
             offsets = saved.records(NAME)[0].tree.members.get("gpus", _NOTHING)
             self._gpus.saved_offsets = offsets.content or []
@@ -146,11 +166,11 @@ class ImplicitState:
         return kinds.restore(None, members.get(name, _NOTHING))
 
     def mark(self, place: str, saved: SavedState | None) -> None:
-        """Note the generators at an epoch's start, or at the end of a loop within it.
+        """Note the generators at an epoch's start, or at the end of a loop within the epoch.
 
-        A resume that passes this place gives its checkpoint, and they are first put back. So the
-        code that follows draws the same numbers again, such as a shuffle or a fold's split. Only
-        then it is collective.
+        A resume that passes this place gives its checkpoint as `saved`, and the generators are
+        first set to the saved mark. So the code that follows draws the same numbers again, such as
+        a shuffle or a fold's split. Collective only with `saved`.
         """
         key = f"{MARK}{place}"
         if saved is not None and NAME in saved.index:
@@ -159,7 +179,7 @@ class ImplicitState:
         self._marks[key] = self._drawn()
 
     def forget_marks(self, place: str) -> None:
-        """Drop the marks of an epoch that has ended."""
+        """Drop the marks of an epoch that has ended, since no resume runs its code again."""
         self._marks = {
             key: node for key, node in self._marks.items() if not key.startswith(f"{MARK}{place}")
         }
@@ -169,9 +189,10 @@ class ImplicitState:
         self.streams = self._drawn()
 
     def pass_loop(self, saved: SavedState) -> None:
-        """Let the code after a finished loop draw as it did before the checkpoint's. Collective.
+        """Set the generators when a resume skips a finished loop. Collective.
 
-        So an epoch's shuffle comes again.
+        They get the streams from the end of the loop before the checkpoint's loop. So the code
+        between those two loops, such as an epoch's shuffle, draws the same numbers again.
         """
         if NAME in saved.index:
             if self.streams is _NOTHING:
@@ -191,6 +212,8 @@ class ImplicitState:
         }
         likes = {path_of(NAME, path): x for path, x in self._tensors().items()}
         distributed = dtensors.within(members["gradients"], NAME)
+        # Streams that were equal on all ranks continue, since the program may rely on that. The
+        # others get a new seed for each rank. The mean of the accumulated gradients stays the same.
         if saved.ranks != ranks.size:
             former = [record.tree.members for record in records]
             differing = self._differing([own["generators"] for own in former], saved.ranks, ranks)
@@ -219,6 +242,7 @@ class ImplicitState:
                 streams.pop(name, None)
         self._set_generators(streams)
         self.accumulates = state["accumulates"]
+        # Match also by bare paths: DDP or torch.compile may have been added or removed.
         flags, grads = (unwrapped(state[key]) | state[key] for key in ("flags", "gradients"))
         for path, holder in self._holders.items():
             if (flag := flags.get(path, flags.get(bare_path(path)))) is not None:
@@ -232,6 +256,11 @@ class ImplicitState:
         return kinds.describe({name: self._generators()[name] for name in self._used()}, NAME)
 
     def _used(self) -> set[str]:
+        """Return the generators whose state differs from the one that the program seeded.
+
+        A GPU that has only received the stream for all GPUs (see `_set_generators`) does not count.
+        Otherwise the next resume could not tell which GPU the rank draws from.
+        """
         digests = {name: digest_of(one) for name, one in self._generators().items()}
         used = {name for name in digests if digests[name] != self._seeds.get(name)}
         idle = {name for name in _of_gpus(used) if digests[name] == self._given_to_all}
@@ -240,11 +269,16 @@ class ImplicitState:
         return used - idle
 
     def _note_seeds(self) -> None:
+        """Record each generator's state when first seen. Those of GPUs appear only with CUDA."""
         for name, generator in self._generators().items():
             self._seeds.setdefault(name, digest_of(generator))
 
     def _set_generators(self, streams: Mapping[Any, StateNode]) -> None:
-        """Continue streams. If no tracked array shows the rank's only GPU, all get its stream."""
+        """Continue the generators from these streams.
+
+        If one GPU has a stream and no tracked array is on a GPU, nothing shows which GPU the rank
+        will use in this start. Then all GPUs get that stream.
+        """
         on_gpus = _of_gpus(streams)
         is_for_all = len(on_gpus) == 1 and not self._gpus.own
         for name, generator in self._generators().items():
@@ -255,6 +289,7 @@ class ImplicitState:
                 kinds.restore(kinds.describe(generator, name), streams[name])
 
     def _gpus_by_slot(self) -> list[int]:
+        """Return the GPUs in slot order. One that was drawn from counts even without an array."""
         numbers = range(len(generators.of_gpus()))
         used = self._used() if numbers else ()
         return self._gpus.by_slot(gpu for gpu in numbers if name_of_gpu(gpu) in used)
@@ -264,8 +299,9 @@ class ImplicitState:
         return _renamed(by_number, {gpu: slot for slot, gpu in enumerate(self._gpus_by_slot())})
 
     def _by_number(self, saved: StateNode) -> StateNode:
-        """Return a checkpoint's dict of generators with the names that they have now."""
+        """Return a checkpoint's dict of generators, renamed from slots to this start's GPUs."""
         if _of_gpus(saved.members) and not generators.of_gpus():
+            # The program has not used CUDA yet, so there are no generators to restore into.
             gpus.start_cuda()
             self._note_seeds()
         # Up to version 0.5 a checkpoint has no offsets, and the current GPU's generator.
@@ -275,7 +311,8 @@ class ImplicitState:
     def _differing(self, former: list[StateNode], size: int, ranks: StateRanks) -> set[str]:
         """Return the generators that differed between the `size` former ranks. Collective.
 
-        One rank cannot tell, so then the program's seeds decide.
+        A checkpoint of one rank cannot show whether streams should differ. Then they do if the
+        program has seeded the present ranks differently.
         """
         pairs = set(self._by_slot(self._seeds).items())
         if size > 1:
@@ -286,6 +323,7 @@ class ImplicitState:
         return ranks.comm.allreduce_object(differing, operator.or_)
 
     def _generators(self) -> dict[str, Any]:
+        """Return the global generators, except tracked ones, which their own name restores."""
         found = generators.global_ones(on_gpu=True)
         return {name: found[name] for name in found if id(found[name]) not in self._tracked_ids}
 
@@ -293,7 +331,11 @@ class ImplicitState:
         return {path: x for path, x in self._holders.items() if not kinds.is_module(x)}
 
     def _flags(self) -> dict[str, bool]:
-        """Return the flags that have changed since they were first seen."""
+        """Return the flags that have changed since they were first seen.
+
+        The other flags are left to the program. A flag stays listed if it changes back, since code
+        that a resume runs again may set it otherwise.
+        """
         flags = {path: getattr(x, _flag_of(x)) for path, x in self._holders.items()}
         for path, flag in flags.items():
             if self._first_flags.setdefault(path, flag) != flag:
@@ -308,7 +350,8 @@ def digest_of(value: Any) -> str:
 
 @advisory()
 def warn_of_cupy(variables: Mapping[str, Any]) -> None:
-    """Name cupy's generators, on any GPU, which a resume begins again."""
+    """Warn of cupy's generators. Their state cannot be saved, so a resume starts them again."""
+    # cupy adds a GPU's global generator to this dict at its first use.
     if getattr(sys.modules.get("cupy.random._generator"), "_random_states", {}):
         log.warn(
             "cupy's global generator cannot be saved, so a resume draws other random numbers. "
@@ -329,7 +372,10 @@ def _of_gpus(names: Iterable[Any]) -> list[str]:
 
 
 def _renamed(by_name: Mapping[Any, Any], numbers: Mapping[int, int]) -> dict[Any, Any]:
-    """Return generators' values with new numbers in the GPUs' names, and without other GPUs."""
+    """Return generators' values with new numbers in the GPUs' names, and without other GPUs.
+
+    A GPU that `numbers` lacks is dropped, as when a rank sees fewer GPUs than its checkpoint had.
+    """
     names = {name: name for name in by_name if not name.startswith(CUDA)}
     names |= {name_of_gpu(old): name_of_gpu(new) for old, new in numbers.items()}
     return {new: by_name[old] for old, new in names.items() if old in by_name}
@@ -346,5 +392,6 @@ def _holders(sources: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
             for key, member in (*source.named_modules(), *source.named_parameters()):
                 yield f"{path}.{key}", member
         is_tensor = arrays.is_subclass(type(source), "torch", "Tensor")
+        # A state dict has detached aliases, which lack the parameters' flags and gradients.
         if is_tensor and source.is_leaf and "['state_dict']" not in path:
             yield path, source

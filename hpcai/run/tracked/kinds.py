@@ -1,4 +1,10 @@
-"""The kinds of values that a run can track, and how each is split into a tree and joined again."""
+"""The kinds of values that a run can track, and how each is split into a tree and joined again.
+
+A value is *split* into its content (what it holds besides children) and its *members* (children by
+key), and *joined* from them. The *source* is the program's own object. A join changes the source in
+place where it can, because the program's variables, and objects such as an optimizer, still refer
+to it. An object *exports* its state if it hands out a copy, as `state_dict` does.
+"""
 
 from __future__ import annotations
 
@@ -68,10 +74,15 @@ class StateKind(NamedTuple):
 
 @functools.lru_cache(256)
 def _is_plain_type(cls: type) -> bool:
+    """Return whether JSON, with the tags of encoding.py, gives values of this class back exactly.
+
+    A subclass of a built-in type, such as an IntEnum, would lose its class.
+    """
     return cls in _PLAIN_TYPES or (issubclass(cls, np.generic) and cls is not np.void)
 
 
 def _require_key(key: Any) -> None:
+    """Raise TypeError unless a dict's key or a set's member can be stored in JSON and come back."""
     if type(key) is tuple:
         for part in key:
             _require_key(part)
@@ -80,6 +91,7 @@ def _require_key(key: Any) -> None:
 
 
 def _split_dict(value: dict[Hashable, Any]) -> Parts:
+    # Most dicts have only plain keys, and need no Python call for each.
     if not _PLAIN_TYPES.issuperset(map(type, value)):
         for key in value:
             _require_key(key)
@@ -87,6 +99,8 @@ def _split_dict(value: dict[Hashable, Any]) -> Parts:
 
 
 def _dict_kind(cls: type) -> StateKind:
+    """Return the kind of a dict class. Refilling the source keeps a defaultdict's factory."""
+
     def join(source: Any, content: None, members: Members) -> Any:
         target = cls() if source is None else source
         target.clear()
@@ -114,6 +128,7 @@ def _items(content: list[Any] | None, members: Members) -> list[Any]:
 
 
 def _refill(container: Any, items: list[Any]) -> Any:
+    """Replace a container's items in place, so that the program's references see them."""
     container.clear()
     container.extend(items)
     return container
@@ -124,11 +139,13 @@ def _join_list(source: Any, content: list[Any] | None, members: Members) -> Any:
 
 
 def _join_tuple(source: Any, content: list[Any] | None, members: Members) -> Any:
+    # Only the source can tell a subclass, such as torch.Size: checkpoints name no classes.
     cls = tuple if source is None else type(source)
     return cls(_items(content, members))
 
 
 def _split_deque(value: collections.deque[Any]) -> Parts:
+    """Return `maxlen` as content, so that a deque which a resume has to make keeps its limit."""
     return value.maxlen, {"items": list(value)}
 
 
@@ -140,6 +157,8 @@ def _join_deque(source: Any, maxlen: int | None, members: Members) -> Any:
 def _split_set(value: set[Any]) -> Parts:
     for member in value:
         _require_key(member)
+    # A set's order differs between processes, whose digests must agree. Members of mixed types can
+    # be sorted only by `repr`.
     return sorted(value, key=repr), NO_MEMBERS
 
 
@@ -153,16 +172,19 @@ def _join_set(source: Any, content: list[Any], members: Members) -> Any:
 
 @functools.cache
 def _named_tuple(fields: tuple[str, ...]) -> Any:
+    """Return a stand-in class with these fields, since a checkpoint cannot name the program's."""
     return collections.namedtuple("Restored", fields, rename=True)
 
 
 def _join_named_tuple(source: Any, content: None, members: Members) -> Any:
+    """Return a named tuple of the source's class, or of a stand-in if the fields differ."""
     if source is None or set(source._fields) != members.keys():
         return _named_tuple(tuple(members))(*members.values())
     return source._make(members[field] for field in source._fields)
 
 
 def _split_dataclass(value: Any) -> Parts:
+    """Return the fields themselves. `dataclasses.asdict` would copy the arrays to restore into."""
     return None, {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
 
 
@@ -170,6 +192,7 @@ def _join_dataclass(source: Any, content: None, members: Members) -> Any:
     """Set a dataclass's fields and return it; a frozen one is copied first."""
     target = copy.copy(source) if source.__dataclass_params__.frozen else source
     for field, member in members.items():
+        # A frozen class's own `__setattr__` raises.
         object.__setattr__(target, str(field), member)
     return target
 
@@ -179,13 +202,19 @@ def _is_pytree(cls: type) -> bool:
 
 
 def _holds_definitions(value: Any) -> bool:
-    """Return whether a named tuple is a registered pytree, as the state of JAX's own optimizers."""
+    """Return whether a named tuple is a registered pytree, as the state of JAX's own optimizers.
+
+    Such a tuple holds PyTreeDefs, which cannot be saved. Split as a pytree, it has only arrays.
+    """
     has_definition = any(type(member).__name__ == "PyTreeDef" for member in value)
     return has_definition and _is_pytree(type(value))
 
 
 def _children(pytree: Any) -> tuple[dict[Hashable, Any], Any]:
-    """Return the children of a registered node of JAX by name, and its definition."""
+    """Return the children of a registered node of JAX by name, and its definition.
+
+    Only one level is flattened, so that each child gets its own kind, and is restored in place.
+    """
     tree_util = sys.modules["jax"].tree_util
     children, definition = tree_util.tree_flatten_with_path(
         pytree, is_leaf=lambda node: node is not pytree
@@ -194,14 +223,16 @@ def _children(pytree: Any) -> tuple[dict[Hashable, Any], Any]:
 
 
 def _split_pytree(value: Any) -> Parts:
+    """Return the children, and as content their names, so that a resume notices other fields."""
     children, _ = _children(value)
     return ", ".join(sorted(map(str, children))), children
 
 
 def _join_pytree(source: Any, content: str, members: Members) -> Any:
+    """Rebuild a node of JAX from the source's definition, which no checkpoint can hold."""
     children, definition = _children(source)
     joined = definition.unflatten(members[key] for key in children)
-    # Programs change the objects of Flax NNX in place.
+    # Programs change the objects of Flax NNX in place, and so do not take a new one from `track`.
     if arrays.is_subclass(type(source), "flax.nnx", "Variable"):
         source.update_from_state(joined)
     elif any(arrays.is_subclass(type(source), "flax.nnx", name) for name in ("Pytree", "Object")):
@@ -212,11 +243,12 @@ def _join_pytree(source: Any, content: str, members: Members) -> Any:
 
 
 def _torch_children(pytree: Any) -> Any:
-    """Return the children of a registered node of PyTorch, and its definition."""
+    """Return the direct children of a registered node of PyTorch, and its definition."""
     return sys.modules[_TORCH_PYTREE].tree_flatten(pytree, is_leaf=lambda node: node is not pytree)
 
 
 def _split_prng_key(key: Any) -> Parts:
+    """Return a typed key's algorithm and raw data, since numpy has no dtype for the key itself."""
     arrays.require_present(key)
     random = sys.modules["jax"].random
     return str(random.key_impl(key)), {"data": random.key_data(key)}
@@ -254,7 +286,11 @@ def _generator_kind(generator: GeneratorType) -> StateKind:
 
 
 def loader_position(loader: Any, state: Members) -> dict[str, int]:
-    """Give a loader the files of a state, and return the position in them. Not collective."""
+    """Give a loader the files of a state, and return the position in them. Not collective.
+
+    An earlier release may have listed the files by another rule, and a position counts in that
+    order. Raises: DataError if the files have changed.
+    """
     loader.find_files(state.get("files", ""), WorkGroup())
     return loader.position_in(state)
 
@@ -280,7 +316,11 @@ def is_zero_optimizer(value: Any) -> bool:
 
 
 def lists_all_parameters(optimizer: StateNode) -> bool:
-    """Return whether an optimizer's state dict is laid out as PyTorch's, for all its parameters."""
+    """Return whether an optimizer's state dict is laid out as PyTorch's, for all its parameters.
+
+    Only then can a ZeroRedundancyOptimizer's state be dealt out to another number of ranks. A
+    subclass may have a format of its own.
+    """
     entries = optimizer.members["state_dict"].members
     if not entries.keys() >= {"state", "param_groups"}:
         return False
@@ -290,18 +330,21 @@ def lists_all_parameters(optimizer: StateNode) -> bool:
 
 
 def _zero_class() -> Any:
+    """Return PyTorch's own class, whose methods bypass a subclass's overrides."""
     return sys.modules["torch.distributed.optim"].ZeroRedundancyOptimizer
 
 
 def _state_dict(value: Any) -> Any:
     """Return the state dict that an object's `load_state_dict` reads.
 
-    ZeroRedundancyOptimizer's method gives what was gathered on this rank, also to a subclass that
-    calls it. So it is shown this rank's shard as if that were all.
+    ZeroRedundancyOptimizer's `state_dict` returns only what `consolidate_state_dict` has gathered,
+    and gathering would put all ranks' state on one. So for this call, this rank's shard poses as
+    the gathered state. That also serves a subclass that calls the method.
     """
     if not is_zero_optimizer(value):
         return value.state_dict()
     zero = _zero_class()
+    # Save by the class that will load: a subclass's `load_state_dict` expects its own format.
     has_own_format = getattr(value.load_state_dict, "__func__", None) is not zero.load_state_dict
     if value._overlap_with_ddp:
         if has_own_format:
@@ -325,6 +368,7 @@ def _split_object(value: Any) -> Parts:
 
     Raises: TypeError for a GradientReducer.
     """
+    # A reducer's residuals differ between ranks, and only a whole name has a declaration.
     if isinstance(value, GradientReducer):
         raise TypeError(
             "a GradientReducer inside of other state; track it under a name of its own, as it is"
@@ -342,15 +386,16 @@ def _join_object(source: Any, content: None, members: Members) -> Any:
     """Load the saved state dict into `source`, zero a PyTorch object's gradients, and return it."""
     state = members["state_dict"]
     if is_module(source) and state.keys() != (own := source.state_dict()).keys():
+        # DDP or torch.compile was added or removed since the checkpoint, which renames all keys.
         own_keys = {bare_path(key): key for key in own}
-        for key in [key for key in state if key not in own]:  # only one model has a wrapper
+        for key in [key for key in state if key not in own]:
             state[own_keys.get(bare_path(key), key)] = state.pop(key)
     if is_zero_optimizer(source) and lists_all_parameters(describe(members, "")):
         if lists_all_parameters(describe(source, "")):
             source.load_state_dict(state)
         else:  # version 0.5 wrote PyTorch's format also for a subclass that reads another
             _zero_class().load_state_dict(source, state)
-        source.state.clear()  # a second copy, which no step reads
+        source.state.clear()  # loading leaves a second copy here, which no step reads
     else:
         source.load_state_dict(state)
     if is_module(source) or is_optimizer(source):
@@ -413,14 +458,20 @@ KINDS: dict[str, StateKind] = {
         needs_source=True,
     ),
 }
-"""A value has the first kind that matches. Checkpoints hold these names."""
+"""A value has the first kind that matches, so special kinds precede general ones: a named tuple is
+also a tuple, and a module is also callable. Checkpoints hold these names, so they must not change.
+"""
 
 DICTS = frozenset({"dict", *_DICT_TYPES})
+"""These kinds can take each other's members, so the program's own class of dict stays."""
 
 
 @functools.lru_cache(1024)
 def _kind_of(cls: type, is_in_pytree: bool) -> str:
-    """Return the kind of a class's values. Raises: TypeError if they have none."""
+    """Return the kind of a class's values. Raises: TypeError if they have none.
+
+    It is cached because `Run.repeat` describes the whole state in every step.
+    """
     if _is_plain_type(cls):
         return PLAIN
     if cls is Declared:
@@ -428,11 +479,15 @@ def _kind_of(cls: type, is_in_pytree: bool) -> str:
             "hpcai.sharded or hpcai.per_rank inside of other state; track it under a name of its "
             "own"
         )
+    # A typed key of JAX passes for an array, but numpy cannot hold it.
     if not KINDS[KEY].matches(cls) and arrays.library_of(cls) is not None:
         return ARRAY
     for name, kind in KINDS.items():
+        # Nothing of a function is saved. Outside of a pytree, accepting one would silently lose the
+        # state of a callable object.
         if kind.matches(cls) and (is_in_pytree or name != FUNCTION):
             return name
+    # As in track(rng=np.random).
     if cls is ModuleType:
         raise TypeError("a module; leave it out, since its global generator is saved anyway")
     raise TypeError(
@@ -442,7 +497,7 @@ def _kind_of(cls: type, is_in_pytree: bool) -> str:
 
 
 def describe(value: Any, name: str, keys: KeyPath = (), is_in_pytree: bool = False) -> StateNode:
-    """Return the tree of a value, which shares its arrays.
+    """Return the tree of a value. The tree refers to the value's arrays, and copies none.
 
     Raises: UsageError, which names the member that cannot be saved.
     """
@@ -464,6 +519,7 @@ def describe(value: Any, name: str, keys: KeyPath = (), is_in_pytree: bool = Fal
             traits = (library.module, *library.traits(value))
             return StateNode(ARRAY, content=value, source=value, traits=traits)
         content, members = KINDS[kind].split(value)
+    # SystemRandom, for one, raises NotImplementedError when it is asked for its state.
     except (TypeError, NotImplementedError) as error:
         raise UsageError(
             f"{format_path(name, keys)}: expected state that can be saved, got {one_line(error)}"
@@ -481,8 +537,8 @@ def restore(current: StateNode | None, saved: StateNode, in_place: bool = True) 
     Args:
         current: the program's tree at this path; None if it has nothing there.
         saved: the saved tree.
-        in_place: False within what an object exports, which may share containers and arrays with
-            the object.
+        in_place: False within what an object exports. That may share containers and arrays with the
+            object, whose `load_state_dict` may clear them before it reads its argument.
     """
     if saved.kind == PLAIN:
         return saved.content
@@ -519,6 +575,7 @@ def _restore_array(current: StateNode | None, saved: StateNode, in_place: bool) 
 
     A new array is of the library of the program's array; without one, of the saved array's.
     """
+    # dtensors.placed has distributed it already. `host` would give only this rank's shard.
     if arrays.is_dtensor(saved.content):
         if in_place and current is not None and current.source.shape == saved.content.shape:
             current.source.detach().copy_(saved.content)

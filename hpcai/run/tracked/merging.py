@@ -1,6 +1,10 @@
 """The rules by which per-rank state goes to another number of ranks.
 
-Merged trees have numpy's arrays, and no sources.
+A *rule* is the `merge=` of `hpcai.per_rank`. A merge has three stages: `_begin_merge` wraps each
+number in a PartialMerge, `_merge_nodes` combines trees in pairs, and `_finish_merge` restores the
+types. So a merge can be an all-reduce, in which no rank holds all trees, and it rounds only once.
+
+Merged trees have numpy's arrays and no sources (the program's objects), since they are pickled.
 """
 
 from __future__ import annotations
@@ -40,7 +44,7 @@ class PartialMerge(NamedTuple):
 
     Attributes:
         values: the merged values; floats have 64 bits.
-        ranks: the number of ranks merged so far.
+        ranks: the number of ranks merged so far, which is this value's weight in a mean.
         like: a value of the result's type.
     """
 
@@ -54,8 +58,10 @@ def _mean(a: PartialMerge, b: PartialMerge) -> Any:
     if np.array_equal(a.values, b.values):  # also long integers stay exact
         return a.values
     ranks = a.ranks + b.ranks
+    # Infinities of both signs give NaN, which needs no warning from numpy.
     with np.errstate(invalid="ignore"):
         mean = a.values * (a.ranks / ranks) + b.values * (b.ranks / ranks)
+    # The weighted sum rounds, and must not change elements on which the ranks agree.
     return np.where(a.values == b.values, a.values, mean)
 
 
@@ -73,7 +79,10 @@ def is_random(node: StateNode) -> bool:
 
 
 def is_only_random(tree: StateNode) -> bool:
-    """Return whether a tree has nothing but generators and keys, for which no rule is needed."""
+    """Return whether a tree has nothing but generators and keys, for which no rule is needed.
+
+    The sum or the mean of generators means nothing, so they get new seeds under every rule.
+    """
     if is_random(tree):
         return True
     has_values = tree.kind in (ARRAY, PLAIN) or isinstance(tree.content, list)
@@ -83,7 +92,9 @@ def is_only_random(tree: StateNode) -> bool:
 def reseed(tree: StateNode, path: str, occasion: str, rank: int) -> StateNode:
     """Return a tree whose generators begin new streams.
 
-    `occasion` is mixed into the seeds, and differs between the resumes of a run.
+    No rank keeps its stream: if the job shrank and grew again, the ranks that come back would
+    repeat theirs. The seeds depend on the saved state, the path and `occasion`, which differs
+    between the resumes of a run, so a resume is deterministic.
     """
     if is_random(tree):
         digest = digest_of_text(f"{digest_of_all(digests(tree, path))} {occasion}")
@@ -99,6 +110,9 @@ def reseed(tree: StateNode, path: str, occasion: str, rank: int) -> StateNode:
 
 def sum_trees(trees: Sequence[StateNode], like: StateNode, name: str) -> StateNode:
     """Return the sum of some trees; zeros in the form of `like` if there are none.
+
+    Each rank sums only the saved trees that it takes over, so the total over all ranks stays. With
+    more ranks than before, some take over none.
 
     Raises: CheckpointError.
     """
@@ -130,6 +144,7 @@ def allreduce_trees(
     def merge_pair(a: StateNode | None, b: StateNode | None) -> StateNode | None:
         return _merge_all([tree for tree in (a, b) if tree is not None], rule, name)
 
+    # A rank that raised alone would leave the others waiting in the all-reduce.
     local = ranks.on_all(merge_local)
     total = ranks.comm.allreduce_object(local, merge_pair)
     assert total is not None
@@ -137,7 +152,10 @@ def allreduce_trees(
 
 
 def broadcast_first(ranks: StateRanks, tree: StateNode) -> StateNode:
-    """Return rank 0's tree, but with this rank's generators. Collective."""
+    """Return rank 0's tree, but with this rank's generators. Collective.
+
+    With rank 0's generators, all survivors of a failure would draw the same numbers.
+    """
     root_tree = ranks.comm.broadcast_object(_without_sources(tree) if ranks.rank == 0 else None)
     assert root_tree is not None
     return ranks.on_all(lambda: _finish_merge(root_tree, tree))
@@ -161,6 +179,7 @@ def _merge_all(trees: Sequence[StateNode], rule: str, name: str) -> StateNode | 
 
 def _begin_merge(node: StateNode, path: str, common: Collection[str]) -> StateNode:
     """Return a tree with a PartialMerge for each number and each array of numbers."""
+    # A generator's state and a loader's position are no quantities to add or average.
     if is_random(node) or node.kind == LOADER or (node.kind == ARRAY and path in common):
         return UNCHANGED
     content = node.content
@@ -183,7 +202,8 @@ def _begin_merge(node: StateNode, path: str, common: Collection[str]) -> StateNo
 def _to_partial_merge(value: Any) -> Any:
     """Return one rank's number or array as a PartialMerge; short floats are widened to float64.
 
-    Arrays of strings or times are returned as they are.
+    In 16 bits a sum would lose small terms: 2048 + 1 is 2048 in float16. Arrays of strings or times
+    are returned as they are.
     """
     if not isinstance(value, (np.ndarray, np.generic)):
         return PartialMerge(value, 1, type(value)())
@@ -199,7 +219,8 @@ def _to_partial_merge(value: Any) -> Any:
 def _merge_nodes(a: StateNode, b: StateNode, rule: str, path: str) -> StateNode:
     """Merge two trees of PartialMerges member by member, by the rule "sum", "mean", "max" or "min".
 
-    Except for a mean, dicts may have different keys, and the result has all of them.
+    Dicts may have different keys, as the ranks' Counters do, and the result has all of them. A mean
+    refuses that, since a missing key could count as zero or not at all.
     Raises: CheckpointError if the trees differ in another way.
     """
     may_lack_keys = a.kind in DICTS and rule != "mean"
@@ -230,6 +251,7 @@ def _merge_content(a: Any, b: Any, rule: str, path: str) -> Any:
 
 
 def _are_equal(a: Any, b: Any) -> bool:
+    """Return whether two contents are equal. `==` alone would compare arrays by element."""
     if type(a) is not type(b):
         return False
     return bool(np.array_equal(a, b) if isinstance(a, np.ndarray) else a == b)
@@ -262,6 +284,7 @@ def _finish_merge(node: StateNode, like: StateNode | None) -> StateNode:
 
     `like` gives the members that were not merged.
     """
+    # By kind, since a node that came from another rank is a copy of UNCHANGED.
     if node.kind == UNCHANGED.kind:
         if like is None:
             raise CheckpointError(
@@ -283,6 +306,7 @@ def _to_original_type(merge: PartialMerge) -> Any:
     """Return the merged values in their original type, rounded if that is an integer."""
     values = np.asarray(merge.values)
     if np.asarray(merge.like).dtype.kind in "biu" and values.dtype.kind == "f":
+        # The cast alone would truncate the mean of integers.
         values = np.rint(values)
     if isinstance(merge.like, np.ndarray):
         return np.asarray(values, merge.like.dtype)
@@ -294,7 +318,9 @@ def repartition(
 ) -> StateNode:
     """Return the tree of a ZeroRedundancyOptimizer with the state of this rank's parameters.
 
-    `trees` are those of the former ranks that this rank has read. Collective.
+    The optimizer gives whole parameters to ranks, and assigns them anew on another number of ranks.
+    So their state moves, and is not merged. `trees` are those of the former ranks that this rank
+    has read. Collective.
     """
     groups = optimizer.optim.param_groups
     own = [optimizer._param_to_index[x] for group in groups for x in group["params"]]
@@ -315,4 +341,5 @@ def repartition(
 
 
 def _picklable(node: StateNode) -> StateNode:
+    """Return a tree with real dicts as members, since pickle refuses the read-only NO_MEMBERS."""
     return node._replace(members={key: _picklable(member) for key, member in node.members.items()})

@@ -1,9 +1,12 @@
 """Reads a checkpoint of tracked state, each byte once.
 
-The ranks read and check all of it when the first name is tracked, and hold it in portions until the
-steps begin. So a damaged checkpoint is skipped before anything is restored, however many calls of
-`track` follow. These get their bytes by messages. Where memory is short, a rank holds only a piece,
-and reads its portion a second time when it is asked.
+The ranks read and check all of it when the first name is tracked. So a damaged checkpoint is
+skipped before anything is restored, however many calls of `track` follow.
+
+Each stored array is cut into *portions*. One rank, the *holder*, reads a portion and keeps it until
+the steps begin. Other ranks get their bytes by messages, which spares the file system a request
+from every rank. Where memory is short, a holder keeps only some of its portion, and reads the rest
+a second time when it is asked. encoding.py has the terms of the format.
 """
 
 from __future__ import annotations
@@ -42,10 +45,10 @@ Wanted = dict[int, list[tuple[ByteRange, Array]]]
 """For each holder: ranges of its bytes, each with the array to fill."""
 
 PIECE_BYTES = 1 << 26
-"""Bytes travel in such pieces, so that copies stay small and no wait counts as a stall."""
+"""Most bytes in one message, so that copies stay small and no wait is long enough for a stall."""
 
 HELD_BYTES = 1 << 24
-"""What a rank holds of its portion where memory is short."""
+"""What a rank holds of its portion where memory is short. Fewer bytes would mean more reads."""
 
 
 class DistributedBytes:
@@ -58,10 +61,11 @@ class DistributedBytes:
         spans = reader.spans(array, 0)
         self.nbytes = max((span.stop for _, span in spans), default=0)
         self._ranks = WorkGroup(ranks.comm)  # its scratch memory ends with the resume
+        # One reader for each file, and more only if each gets enough bytes to be worth a request.
         portions = max(1, len(spans), self.nbytes // MIN_PORTION_BYTES)
         self._holders = min(ranks.size, portions)
         self._portion_bytes = max(1, ceil_div(self.nbytes, self._holders))
-        # This is the only portion that this rank can hold.
+        # The inverse of `_holder`: the only portion that this rank can hold.
         portion = ceil_div(ranks.rank * self._holders, ranks.size)
         self._start = min(portion * self._portion_bytes, self.nbytes)
         length = 0
@@ -72,6 +76,7 @@ class DistributedBytes:
         self._stop = self._start + length
         self._held: Array = np.empty(0, np.int8)
         self._held_start = 0
+        # All ranks of a node may hold a portion, and they share the node's memory.
         fits = image_fits(length * ranks.comm.layout.largest, memory.available())
         self._held_bytes = max(1, length) if fits else HELD_BYTES
         for start in range(self._start, self._stop, self._held_bytes):
@@ -88,7 +93,10 @@ class DistributedBytes:
         return content
 
     def fetch(self, ranges: Sequence[ByteRange]) -> list[Array]:
-        """Return the bytes of these ranges, which differ between the ranks. Collective."""
+        """Return the bytes of these ranges, which differ between the ranks. Collective.
+
+        A rank asks for about PIECE_BYTES in each round, which bounds the copies in messages.
+        """
         contents = [np.empty(stop - start, np.int8) for start, stop in ranges]
         rounds: dict[int, Wanted] = defaultdict(dict)
         wanted_bytes = 0
@@ -101,6 +109,7 @@ class DistributedBytes:
                     wanted = rounds[wanted_bytes // PIECE_BYTES]
                     wanted.setdefault(holder, []).append(((begin, end), target))
                     wanted_bytes += target.size
+        # A rank that has all its bytes must still join the rounds, to answer the others.
         for number in range(self._ranks.allreduce_object(len(rounds), max)):
             self._exchange(rounds[number])
         return contents
@@ -126,12 +135,16 @@ class DistributedBytes:
     def _holder(self, portion: int) -> int:
         """Return the rank that holds a portion.
 
-        The holders are spread over all ranks, and so over their nodes.
+        The holders are spread over all ranks, so that the memory and the network links of all nodes
+        share the load.
         """
         return portion * self._ranks.size // self._holders
 
     def _local_bytes(self, start: int, stop: int) -> Array:
-        """Return bytes of this rank's portion; read on from them, unless they are held."""
+        """Return bytes of this rank's portion, from the file unless they are held.
+
+        A read goes on beyond `stop`, since the next request is likely to follow this one.
+        """
         if not self._held_start <= start <= stop <= self._held_start + self._held.size:
             span = slice(start, max(stop, min(start + self._held_bytes, self._stop)))
             self._held = np.empty(span.stop - start, np.int8)
@@ -185,6 +198,7 @@ class SavedState:
         def read_portions() -> tuple[DistributedBytes, DistributedBytes]:
             return DistributedBytes(reader, SHARED, ranks), DistributedBytes(reader, PARTS, ranks)
 
+        # Reading may take longer than a collective's timeout, so the ranks wait with a heartbeat.
         self._shared, self._parts = ranks.comm.on_all(read_portions, slow=True)
         index_offset = self.about["index"]  # the index is the JSON that ends SHARED
         text = self._shared.broadcast(index_offset, self._shared.nbytes)
@@ -196,7 +210,10 @@ class SavedState:
                     raise ValueError("a name without its declaration")
 
     def tree(self, name: str) -> SavedTree:
-        """Return replicated or sharded state. A sharded array is its ArrayAddress."""
+        """Return replicated or sharded state. A sharded array is its ArrayAddress.
+
+        Only the caller knows which part of a sharded array this rank wants.
+        """
         entry = self.index[name]
         shared = self._shared.broadcast(*entry["shared"])
 
@@ -220,7 +237,7 @@ class SavedState:
         return self._group.size
 
     def elements(self, address: ArrayAddress, span: slice) -> Array:
-        """Return flat elements of a DTensor, which differ between the ranks."""
+        """Return a range of a DTensor's flat elements. Each rank may ask for another range."""
         one = address._replace(at=0, shape=(1,))
         start, stop = (address.at + i * one.nbytes for i in (span.start, span.stop))
         (content,) = self._parts.fetch([(start, stop)])
@@ -256,6 +273,7 @@ class SavedState:
                 for location in locations:
                     _require_within(self._parts, location.start, location.stop)
 
+        # Each rank has other rows. One that raised alone would leave the others waiting in `fetch`.
         group.on_all(check_locations)
         contents = self._parts.fetch([(location.start, location.stop) for location in locations])
 
@@ -267,14 +285,18 @@ class SavedState:
         if self.ranks == group.size:
             return local_records[0], local_records
 
-        # Rank 0's first record is that of the saved rank 0.
+        # All ranks need the same reference, also those that take over no record. Rank 0's first
+        # record is that of the saved rank 0.
         root_location = group.comm.broadcast_object(locations[0] if locations else None)
         assert root_location is not None
         root_content = self._parts.broadcast(root_location.start, root_location.stop)
         return self._decode_record(root_location, root_content, shared), local_records
 
     def _decode_record(self, location: RecordLocation, content: Array, shared: Array) -> SavedTree:
-        """Decode one rank's record, whose arrays lie in its bytes `content`, or in `shared`."""
+        """Decode one rank's record, whose arrays lie in its bytes `content`, or in `shared`.
+
+        The arrays that are stored once are listed, since a merge can skip what all ranks share.
+        """
         common: list[Any] = []
 
         def content_at(address: ArrayAddress) -> Any:
@@ -294,7 +316,11 @@ class SavedState:
 
     @contextlib.contextmanager
     def _decoding(self) -> Iterator[None]:
-        """Turn the errors that malformed JSON causes in the body into BrokenCheckpoint."""
+        """Turn the errors that malformed JSON causes in the body into BrokenCheckpoint.
+
+        The checksums have passed, so the likely cause is a newer version. The user gets that hint
+        in place of a KeyError from within the decoder.
+        """
         try:
             yield
         except (ValueError, TypeError, LookupError, AttributeError, RecursionError) as error:
@@ -305,5 +331,6 @@ class SavedState:
 
 
 def _require_within(stored: DistributedBytes, start: int, stop: int) -> None:
+    """Raise ValueError for a range outside the array, before it is allocated or asked of a rank."""
     if not 0 <= start <= stop <= stored.nbytes:
         raise ValueError(f"bytes {start:,} to {stop:,} of {stored.nbytes:,}")

@@ -1,4 +1,8 @@
-"""The copy of the tracked state to which the survivors of a failure return."""
+"""The copy of the tracked state to which the survivors of a failure return.
+
+`Run.repeat` makes the copy before every step, since ranks may fail when a step has changed only
+some of the state. To *rebind* a loader is to share its batches among the surviving ranks.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,8 @@ _RESUME = "start the job again to resume from its last checkpoint"
 class StateCopy:
     """The tracked values at the start of a step, with the objects that held them.
 
-    `size` is the number of ranks at that time.
+    A recovery restores into those objects and not the present ones, which the failed step may have
+    swapped or shared. `size` is the number of ranks at the start of the step.
     """
 
     def __init__(
@@ -49,11 +54,14 @@ class StateCopy:
     def restore(self, ranks: StateRanks, gpus: RankGpus) -> dict[str, Any]:
         """Return the values, restored and bound to these ranks.
 
-        Collective. The copy stays as it is.
+        Collective. The copy stays as it is, since another failure during the recovery repeats this
+        call with fewer ranks.
 
         Raises: RanksLost, on all ranks.
         """
-        if self._loaders is None:  # before they are bound to other ranks
+        # Search only once: a shared loader is known by its number of ranks, which rebinding
+        # changes.
+        if self._loaders is None:
             self._loaders = self._find_loaders()
         if unbindable_path := votes.first(ranks.comm, self._unbindable_path):
             raise RanksLost(
@@ -64,6 +72,7 @@ class StateCopy:
             trees = {name: self._for_survivors(name, ranks) for name in sorted(self._trees)}
             ranks.on_all(lambda: self._rebind_loaders(ranks))
         except (CheckpointError, DataError) as error:
+            # RanksLost ends the job with the exit code that lets it resume from a checkpoint.
             raise RanksLost(f"the ranks that are left cannot go on: {error}") from None
         for reducer in self._reducers.values():
             reducer.recover(ranks.comm)
@@ -80,7 +89,11 @@ class StateCopy:
             loader.rebind(ranks.comm)
 
     def _find_loaders(self) -> list[Any]:
-        """Return the loaders that all ranks share, and note one that cannot be rebound."""
+        """Return the loaders that all ranks share, and note one that cannot be rebound.
+
+        A loader of one rank needs no change. A loader of only some ranks cannot be rebound, since
+        nothing says which survivors should share it; nor can a DataLoader with its own sampler.
+        """
         found = []
         for name, tree in self._trees.items():
             for path, node in nodes(tree, name):
@@ -102,6 +115,7 @@ class StateCopy:
         spread, _, rule = self._declarations[name]
         if dtensors.within(tree, name):
             spread = "sharded"
+        # After a mere stall all ranks are still there, and nothing is lost.
         if spread == "replicated" or ranks.size == self.size or rule == "reset":
             return tree
         if spread == "sharded":
@@ -115,6 +129,7 @@ class StateCopy:
                     f"merge; {_RESUME}"
                 )
             return tree
+        # Each survivor keeps its own summand, so there is nothing to merge.
         if rule == "sum":
             if ranks.rank == 0:
                 log.warn(
@@ -126,6 +141,7 @@ class StateCopy:
         if rule == "first":
             return merging.broadcast_first(ranks, tree)
         tree = on_host(tree)
+        # Arrays that are equal on all ranks, such as a model's weights, need not be sent.
         common = ranks.common(digests(tree, name))
         return merging.allreduce_trees(ranks, rule, [tree], tree, name, common)
 
@@ -140,7 +156,11 @@ def loader_within(value: Any) -> Any:
 
 
 def _copy_tree(node: StateNode, spare: StateNode | None) -> StateNode:
-    """Return a tree with copies of the arrays, in the memory of `spare`'s where they fit."""
+    """Return a tree with copies of the arrays, in the memory of `spare`'s where they fit.
+
+    This runs in every step, so it avoids allocating the state again. Nodes keep their `source`, the
+    object to restore into.
+    """
     if node.kind == ARRAY:
         spare_array = spare.content if spare is not None and spare.kind == ARRAY else None
         copy = arrays.copy_array(node.content, spare_array)

@@ -1,4 +1,8 @@
-"""A GradientReducer's state as per-rank state. The reducer itself merges it."""
+"""A GradientReducer's state as per-rank state.
+
+No rule of merging.py applies. The reducer itself deals the saved residuals out to another number of
+ranks, so that their total stays.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,11 @@ from hpcai.run.tracked.tree import StateNode
 
 
 def describe(reducer: GradientReducer, name: str) -> StateNode:
-    """Return the tree of a reducer's state. Its `meta` is an array, so that it is stored once."""
+    """Return the tree of a reducer's state.
+
+    `meta` becomes an array, since only arrays are stored once if they are equal on all ranks. Plain
+    values would be repeated in every rank's record.
+    """
     saved = reducer.save()
     meta = np.frombuffer(json.dumps(saved.meta).encode(), np.uint8)
     return kinds.describe({"meta": meta, "shared": saved.shared, "own": saved.own}, name)

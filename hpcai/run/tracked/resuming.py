@@ -1,6 +1,10 @@
 """Fits the names of a checkpoint to the present ranks, and checks them against the program's state.
 
-Nothing is changed here.
+Nothing of the program is changed here. `prepare` returns a Restoration to apply later, so that
+`track` can refuse a checkpoint before it has restored any of its arguments.
+
+`current` is the tree of the program's value. A name is *rebound* if the run has given it another
+object, as a JAX loop does in each step. *Settings* are plain values, such as a learning rate.
 """
 
 from __future__ import annotations
@@ -65,12 +69,16 @@ class Resumption:
         self._unplaced: set[str] = set()  # the names that were restored while there were none
 
     def note_dtensors(self, trees: Mapping[str, StateNode]) -> None:
-        """Note the program's DTensors, like which those that it has added later are placed."""
+        """Note the program's DTensors, as templates for saved ones that the program lacks."""
         for name, tree in trees.items():
             self._dtensors |= dtensors.within(tree, name)
 
     def take_placeable(self) -> list[str]:
-        """Return the names whose saved DTensors have a model only now. Not collective."""
+        """Return the names to restore again, since their DTensors have templates. Not collective.
+
+        A program may track a copy of its best model before the model that shows how to distribute
+        it.
+        """
         names = sorted(self._unplaced) if self._dtensors else []
         self._unplaced.difference_update(names)
         return names
@@ -83,6 +91,8 @@ class Resumption:
         Raises: CheckpointError, DataError.
         """
         saved_spread = self.saved.index.get(name, {}).get("spread")
+        # A model that is tracked as replicated is saved per rank if its buffers, such as
+        # BatchNorm's, differ between the ranks. That is no change of its declaration.
         has_own_buffers = (declaration.spread, saved_spread) == ("replicated", "per rank")
         if not (has_own_buffers and structure.buffer_paths(current, name)):
             self._require_declared_alike(name, declaration)
@@ -97,8 +107,8 @@ class Resumption:
             self._require_fitting(name, current, fitted)
         if declaration.spread == "replicated" and self._ranks.rank == 0:
             self._warn_of_new_settings(name, current, fitted.tree)
-        # A program that makes a new pytree in each step may still use its first one, as a reference
-        # model.
+        # A program that makes a new pytree in each step may still use its first one, say as a
+        # reference model, so that first pytree must not be overwritten.
         in_place = not (self.was_rebound(name) and _is_of_jax(current, name))
         target = self._ranks.on_all(
             lambda: self._check.target(current, fitted.tree, name, in_place)
@@ -111,13 +121,19 @@ class Resumption:
         return bool(self.saved.index[name].get("rebound"))
 
     def is_of_later_object(self, name: str, current: StateNode) -> bool:
-        """Return whether a later phase gave the name, say, another optimizer. Not collective."""
+        """Return whether a later phase gave the name, say, another optimizer. Not collective.
+
+        The saved state then does not fit the first phase's object, and waits for a later `track`.
+        """
         entry = self.saved.index.get(name, {})
         objects = structure.objects_of(current)
         return bool(entry.get("rebound")) and entry.get("objects", objects) != objects
 
     def require_all_tracked(self, names: Collection[str]) -> None:
-        """Raise CheckpointError if the checkpoint has a name that is not among these."""
+        """Raise CheckpointError if the checkpoint has a name that is not among these.
+
+        Training would otherwise go on without that state, and the next checkpoint would drop it.
+        """
         if untracked := [name for name in self.saved.index if name not in (*names, implicit.NAME)]:
             raise CheckpointError(
                 f"expected all state of checkpoint {self.saved.path} to be tracked before the "
@@ -127,8 +143,14 @@ class Resumption:
 
     @advisory()
     def _warn_of_new_settings(self, name: str, current: StateNode, saved: StateNode) -> None:
-        """Name the plain values that the program gives anew, and that the checkpoint overwrites."""
+        """Warn of settings that the user has edited, and that the checkpoint overwrites.
+
+        A value counts as edited only if it differs from the first start's too. Otherwise every
+        learning rate that a scheduler has lowered would be named.
+        """
         first = self.saved.index[name].get("settings")
+        # Older checkpoints have no settings. A name that is restored a second time has the
+        # checkpoint's values already.
         if first is None or self.was_rebound(name) or name in self._compared:
             return
         self._compared.add(name)
@@ -181,10 +203,12 @@ class Resumption:
         self._ranks.on_all(check)
 
     def _placed(self, name: str, current: StateNode, saved: SavedTree) -> SavedTree:
+        """Return a saved tree whose DTensors are read, and distributed as the program's are."""
         likes = dtensors.templates(current, name)
         known = unwrapped(array_leaves(current, name) | likes)
         for path, stored in array_leaves(saved.tree, name).items():
             is_added = bare_path(path) not in known and path.rpartition("[")[0] not in known
+            # The steps have added this DTensor, so its template has to be guessed.
             if is_added and isinstance(stored, ArrayAddress):
                 likes[path] = dtensors.most_like(path, tuple(stored.shape), self._dtensors)
                 if not self._dtensors:
@@ -213,6 +237,7 @@ class Resumption:
             for path, x in array_leaves(saved.tree, name).items()
             if isinstance(x, ArrayAddress)
         }
+        # Check the structure before any part is fetched. That needs only dtypes and shapes.
         without_values = with_arrays(
             saved.tree, name, lambda path, x: _without_values(x) if path in addresses else x
         )
@@ -231,7 +256,11 @@ class Resumption:
     def _shard_lengths(
         self, addresses: dict[str, ArrayAddress], current_arrays: dict[str, Any], axis: int
     ) -> list[int]:
-        """Return the length along `axis` of this rank's part of each array. Not collective."""
+        """Return the length along `axis` of this rank's part of each array. Not collective.
+
+        The program's arrays say how to split the saved ones, so each must exist. `_require_fitting`
+        does not ensure that, since it also accepts the structure with which the run began.
+        """
         for path, address in addresses.items():
             expected = describe_array(_without_values(address), axis)
             got = "no such array"
@@ -250,6 +279,7 @@ class Resumption:
         for path, start, length, total in zip(addresses, starts, lengths, totals, strict=True):
             address = addresses[path]
             saved_length = address.shape[axis]
+            # Otherwise rows would be dropped, or read from the next array.
             if total != saved_length:
                 expected = f"a length of {saved_length:,} along axis {axis} on all ranks together"
                 raise mismatch_error(path, expected, f"{total:,}", self.saved.path)
@@ -261,6 +291,7 @@ class Resumption:
     def _read_per_rank(self, name: str, declaration: Declaration, current: StateNode) -> SavedTree:
         """Return this rank's saved tree; on another number of ranks, what the rule makes of all."""
         ranks = self._ranks
+        # Replicated state comes here only for its buffers, which are statistics, and are averaged.
         rule = declaration.merge if declaration.is_own else "mean"
         if self.saved.index[name]["spread"] == "replicated":
             # Every saved rank had the same value, so its mean, max and min are that value.
@@ -279,6 +310,7 @@ class Resumption:
             self._require_fitting(name, current, reference)
             return reference
 
+        # State that is reset may have a shape that depends on the number of ranks.
         if rule != "reset":
             self._require_fitting(name, current, reference)
         trees = [record.tree for record in records]
@@ -301,6 +333,7 @@ class Resumption:
                 "merge='mean' for statistics; a raw PRNGKey or a shard of an optimizer needs the "
                 "same number of ranks"
             )
+        # Generators within replicated state must stay equal on all ranks.
         if declaration.is_own:
             occasion = f"step {self.saved.step} on {ranks.size}"
             merged = merging.reseed(merged, name, occasion, ranks.rank)
@@ -308,7 +341,10 @@ class Resumption:
 
 
 def _is_of_jax(tree: StateNode, name: str) -> bool:
-    """Return whether a tree has arrays, and all of them are JAX's."""
+    """Return whether a tree has arrays, and all of them are JAX's.
+
+    Such arrays are never restored in place, so the program takes the result of `track` anyway.
+    """
     return {node.library_name for _, node in nodes(tree, name) if node.kind == ARRAY} == {"jax"}
 
 
@@ -318,11 +354,15 @@ def _describe(declaration: Declaration) -> str:
 
 
 def _without_values(address: ArrayAddress) -> Any:
-    """Return an array of the saved dtype and shape that takes no memory."""
+    """Return an array of the saved dtype and shape that takes no memory.
+
+    The full array of a sharded name may not fit into one rank's memory.
+    """
     return np.broadcast_to(np.zeros((), address.dtype), address.shape)
 
 
 def _row_shape(address: ArrayAddress, axis: int) -> list[int]:
+    """Return the shape of one row. A checkpoint stores a sharded array with that axis first."""
     shape = list(address.shape)
     del shape[axis]
     return shape

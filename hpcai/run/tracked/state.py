@@ -1,4 +1,17 @@
-"""All state that a run tracks, by name."""
+"""All state that a run tracks, by name.
+
+A *start* is one launch of the program. A resumed start runs the program from its top: `add`
+restores each name when it is tracked, finished loops are skipped, and the code between them runs
+again. At the loop that wrote the checkpoint, `seal` undoes what that code has changed a second
+time, and ends the resume.
+
+A name is *rebound* if it gets another object, as in each step of a JAX loop. It is *stale* if the
+loop works on a new object that `track` never got, so that checkpoints hold the first value. The
+*trial* is a capture before the first step, so that state which cannot be saved fails early.
+
+Names are handled in sorted order wherever collectives follow, since ranks may pass them in
+different orders.
+"""
 
 from __future__ import annotations
 
@@ -71,9 +84,11 @@ class InitialStructure(NamedTuple):
 
 
 class _Restored(NamedTuple):
-    """A name's tree before the resume, and its digests after it and at the next loop.
+    """What `seal` needs to find and undo changes to a restored name.
 
-    `first_digest` is that before the resume; empty for objects such as models.
+    `tree` is the program's tree before the resume. `digests` has the value's digest after the
+    resume, and then at the next loop. `first_digest` is the digest before the resume; it is empty
+    for objects such as models.
     """
 
     tree: StateNode
@@ -108,14 +123,14 @@ class TrackedState:
         self._copy: StateCopy | None = None
         self._replaced: set[str] = set()  # the names given to `replace` since the steps began
         self._rebound: set[str] = set()  # the names that got another object, in earlier starts too
-        self._first_step: int | None = None
-        self._first_digests: dict[str, str] = {}
+        self._first_step: int | None = None  # the step of the trial
+        self._first_digests: dict[str, str] = {}  # at the trial; emptied once they are compared
         self._restored: dict[str, _Restored] = {}  # until the loop of the checkpoint
         self._warn = warn
         self._has_looped = False
         self.is_in_epoch = False  # the rest of an epoch may yet change what its steps do not
         self._began_with_nan = False
-        self._had_nan: bool | None = None
+        self._had_nan: bool | None = None  # at the latest capture; None before the first
 
     def add(self, values: dict[str, Any]) -> dict[str, bool]:
         """Track new names, and restore them from the checkpoint that the run resumes. Collective.
@@ -147,6 +162,7 @@ class TrackedState:
             path_digests = {
                 name: _compared(name, trees[name], declarations[name]) for name in compared
             }
+            # After a loop, a model's buffers may rightly differ between the ranks.
             for name in compared if self._has_looped else ():
                 path_digests[name] |= dict.fromkeys(structure.buffer_paths(trees[name], name), "")
             self._require_replicated(path_digests, declarations, _ADVICE_AT_TRACK)
@@ -154,6 +170,8 @@ class TrackedState:
         else:
             resumption.note_dtensors(trees)
             for name, declared in new_state.items():
+                # A later phase's state waits for the `track` of that phase. `seal` raises if none
+                # comes.
                 if not votes.any_true(ranks.comm, resumption.is_of_later_object(name, trees[name])):
                     restorations[name] = resumption.prepare(
                         name, declared.declaration, declared.value, trees[name]
@@ -170,12 +188,14 @@ class TrackedState:
             objects = structure.objects_of(trees[name])
             self._initial[name] = InitialStructure(current, list(distinct), objects, settings)
 
+        # Take these before the restore overwrites the arrays (see `warn_unless_reset`).
         first_digests = {
             name: digest_of_tree(trees[name])
             for name in restorations
             if all(node.kind != kinds.OBJECT for _, node in nodes(trees[name], name))
         }
 
+        # Every name has passed its checks, so a checkpoint that does not fit has changed nothing.
         def restore_all() -> dict[str, Any]:
             return {name: _apply(name, restoration) for name, restoration in restorations.items()}
 
@@ -187,7 +207,8 @@ class TrackedState:
         self._declarations.update(declarations)
         for name in values:
             self._restored.pop(name, None)
-        # Making a scheduler has changed its optimizer.
+        # A scheduler's constructor sets the learning rate of its optimizer. If that optimizer was
+        # restored by an earlier call, restore it again.
         scheduled = [getattr(value, "optimizer", None) for value in restored.values()]
         for name in sorted(self._restored):
             if any(self.values[name] is other for other in filter(kinds.is_optimizer, scheduled)):
@@ -206,7 +227,11 @@ class TrackedState:
         }
 
     def is_new(self, name: str, value: Any) -> bool:
-        """Return whether `add` takes this value: for a new name, or as an object to load."""
+        """Return whether `add` takes this value: for a new name, or as an object to load.
+
+        A new optimizer under a known name begins a phase, and a resume may have to load it. Other
+        values only replace the old one, which needs no collective.
+        """
         if name not in self.values:
             return True
         return hasattr(value, "load_state_dict") and value is not self.values[name]
@@ -226,7 +251,10 @@ class TrackedState:
         self._replaced.add(name)
 
     def note_restored(self) -> None:
-        """Note the restored names' present values. `seal` undoes all later changes. Collective."""
+        """Note each restored name's value, once, when it reaches its first loop. Collective.
+
+        `seal` undoes later changes. Earlier ones stay, since they may be meant, as a new rate is.
+        """
         unseen = [name for name, restored in self._restored.items() if len(restored.digests) == 1]
         for name, digest in self._digests_of(unseen).items():
             self._restored[name].digests.append(digest)
@@ -234,7 +262,8 @@ class TrackedState:
     def begin_loop(self, is_finished: bool, is_in_epoch: bool = False) -> list[Any]:
         """Note the state at the start of a loop, and return all objects within it. Collective.
 
-        `is_finished`: a resume passes this loop.
+        `is_finished`: a resume skips this loop. The result tells the caller which of the program's
+        objects checkpoints hold, and so need no warning.
         """
         self._has_looped = True
         self.is_in_epoch = is_in_epoch
@@ -243,6 +272,7 @@ class TrackedState:
         trees = self.ranks.on_all(lambda: {name: self._tree(name) for name in sorted(names)})
         self.gpus.begin_loop(trees)
         self.implicit.watch(trees, is_in_epoch)
+        # Within an epoch, the marks of implicit.py set the generators instead.
         if is_finished and not is_in_epoch and self._resumption is not None:
             self.implicit.pass_loop(self._resumption.saved)
         return [node.source for tree in trees.values() for _, node in nodes(tree, "")]
@@ -265,6 +295,7 @@ class TrackedState:
                     "run.track() only inside epochs that are finished. If later code needs that "
                     "state, track it before run.epochs(). Otherwise no action is needed."
                 )
+            # `add` skipped these names for a later phase's object, which the program never tracked.
             for name in sorted(self.values.keys() - self._restored.keys()):
                 raise structure.mismatch_error(
                     name,
@@ -287,7 +318,10 @@ class TrackedState:
         self._replaced.clear()
 
     def after_early_step(self, made: int, is_saved: bool) -> None:
-        """End a loop's first or second step, which is number `made` of this start. Collective."""
+        """Check a loop's first or second step, which is number `made` of this start. Collective.
+
+        Ranks that drift apart then fail after one step, and not minutes later at a checkpoint.
+        """
         self.implicit.after_early_step()
         for name in self.implicit.drawn_alike(self.ranks, made):
             self._warn(
@@ -300,18 +334,29 @@ class TrackedState:
             self._checked_trees()  # only its checks matter here
 
     def after_epoch_as_step(self, made: int) -> None:
-        """End an epoch that counts as a step. Its changes came before the trial checkpoint."""
+        """End an epoch that has no inner loop, and so counts as a step.
+
+        The first such epoch has run before the trial, so the trial's digests are not those of the
+        first values, and cannot show that a name is stale.
+        """
         self._first_digests = {}
         if made <= 2:
             self.implicit.after_early_step()
 
     def equals(self, name: str, value: Any) -> bool:
-        """Return whether a value has the content of a name's present one. Not collective."""
+        """Return whether a value has the content of a name's present one. Not collective.
+
+        While a resume catches up, an equal value may replace the restored one without a warning.
+        """
         value = _as_declared(value, None).value
         return value is self.values[name] or _digest(value) == _digest(self.values[name])
 
     def loader_positions(self) -> dict[str, Any]:
-        """Return the position of each name that is a loader, or wraps one. Not collective."""
+        """Return the position of each name that is a loader, or wraps one. Not collective.
+
+        `Run.steps` compares them to refuse a batch that is taken before its step: a checkpoint
+        would count that batch as done, and a resume would skip it.
+        """
         loaders = {name: loader_within(value) for name, value in self.values.items()}
         return {name: loader.state() for name, loader in loaders.items() if loader is not None}
 
@@ -320,11 +365,17 @@ class TrackedState:
         return {
             name: value
             for name, value in self.values.items()
+            # hpcai's loaders, also those for PyTorch, have `last_batch`. `hasattr` would trust
+            # objects that answer every name.
             if isinstance(value, Sized) and "last_batch" in dir(value)
         }
 
     def leave_finished_epochs(self) -> None:
-        """Move loaders past their epoch's end, as the loop that took its last batch would have."""
+        """Move loaders past their epoch's end, as the loop that took its last batch would have.
+
+        An epoch ends only when a loop leaves its last batch, and a resume skips that loop. The next
+        loop would otherwise find an empty epoch.
+        """
         for loader in self.loaders().values():
             if hasattr(loader, "remaining") and not loader.remaining():
                 loader.set_epoch(loader.epoch + 1)
@@ -332,12 +383,15 @@ class TrackedState:
     def _undo_repeated_changes(self, variables: Mapping[str, Any], is_in_epoch: bool) -> None:
         """Restore the names again that the code between finished loops has changed. Collective.
 
-        A change before a name's first loop stays, since it may be meant, as a new rate is.
+        The checkpoint already includes those changes, so they would apply twice. A change before a
+        name's first loop stays, since the user may mean it, as with a new learning rate.
         """
         comm = self.ranks.comm
         for name, present in self._digests_of(self._restored).items():
             tree, (restored, at_first_loop), _ = self._restored[name]
             value = self.values[name]
+            # The ranks vote, because restoring is collective and per-rank state may change on only
+            # some of them.
             if not votes.any_true(comm, present != restored):
                 pass
             elif merging.is_random(tree):
@@ -351,6 +405,7 @@ class TrackedState:
                 if is_in_epoch:
                     self.warn_unless_reset(name, value)
                 self._restore_again(name)
+                # A value that cannot be restored in place has kept the change.
                 if self._digests_of([name])[name] != restored:
                     self._warn(_CHANGED_TWICE_WARNING.format(name))
                 elif at_first_loop != restored:
@@ -360,6 +415,7 @@ class TrackedState:
                         "also ran before the checkpoint, no action is needed. If you have added "
                         "it since, move it into a step."
                     )
+            # Setting an optimizer's rate after `track` is the documented way to change it.
             elif not kinds.is_optimizer(value):
                 self._warn(
                     f"{name} changed between run.track and its first loop, so every resume applies "
@@ -372,7 +428,10 @@ class TrackedState:
 
     @advisory()
     def _warn_of_variable(self, name: str, variable: Any, is_in_epoch: bool) -> None:
-        """Warn if a name's variable holds another object, which lacks the restored value."""
+        """Warn if a name's variable holds another object, which lacks the restored value.
+
+        A resume can undo changes to an object, but cannot assign the program's variables.
+        """
         tree, (restored, _), _ = self._restored[name]
         digest = _digest(variable)
         if digest == restored:
@@ -388,7 +447,11 @@ class TrackedState:
 
     @advisory()
     def warn_unless_reset(self, name: str, value: Any) -> None:
-        """Warn of a value that the code before an epoch's loop has computed again in a resume."""
+        """Warn of a value that the code before an epoch's loop has computed again in a resume.
+
+        Setting a name back to its first value, as a sum to 0, is harmless. Any other value may have
+        been computed from the state of the middle of the epoch.
+        """
         first = self._restored[name].first_digest if name in self._restored else ""
         if first not in ("", _digest(_as_declared(value, None).value)):
             self._warn(
@@ -398,6 +461,7 @@ class TrackedState:
             )
 
     def _restore_again(self, name: str) -> None:
+        """Restore a name once more, into the objects that `track` got. Collective."""
         assert self._resumption is not None
         arguments = (self._declarations[name], self.values[name], self._restored[name].tree)
         self.ranks.comm.on_all(partial(_apply, name, self._resumption.prepare(name, *arguments)))
@@ -421,6 +485,8 @@ class TrackedState:
             if declaration.is_own or structure.buffer_paths(tree, name):
                 common = ranks.common(path_digests[name])
                 self._warn_of_drift(name, tree, path_digests[name].keys() - common)
+                # Buffers that differ, such as BatchNorm's, are saved for each rank, so that the
+                # resume is exact. The equal weights are still stored once.
                 if not declaration.is_own and len(common) < len(path_digests[name]):
                     declaration = Declaration("per rank")
             if declaration.is_own:
@@ -444,19 +510,30 @@ class TrackedState:
         if own := self.implicit.tree(ranks):
             common = ranks.common(digests(own, implicit.NAME))
             layout.add_records(implicit.NAME, Declaration("per rank"), own, [], common)
+        # A resume compares these lengths, since a schedule that counts steps depends on them.
         lengths = {name: len(loader) for name, loader in self.loaders().items()}
+        # Retention keeps the newest checkpoint without a NaN. A NaN that this start did not begin
+        # with also lets a restart go back to the path in `resume=`.
         about = {"has_nan": self._find_nan(step, trees), "batches": lengths}
         about["has_new_nan"] = self._had_nan and not self._began_with_nan
         return layout.capture(step, about_names, about | self._about_run())
 
     def release(self) -> None:
-        """Keep only `values`, after the run: no copy of them, and no callback of the program."""
+        """Keep only `values`, after the run: no copy of them, and no callback of the program.
+
+        The callbacks form reference cycles. Once PyTorch is imported, full garbage collections are
+        rare, so a program that trains models in turn would keep them all in memory.
+        """
         del self._resume, self._about_run
         self._copy = self._resumption = None
         self._restored.clear()
 
     def remember(self) -> None:
-        """Keep a copy of the present values for `recover`. Not collective."""
+        """Keep a copy of the present values for `recover`. Not collective.
+
+        It waits for the GPUs first, since a `state_dict` may read tensors that a stream still
+        writes.
+        """
         self.gpus.wait()
         self._copy = StateCopy(self.values, self._declarations, self.ranks.size, self._copy)
 
@@ -465,14 +542,16 @@ class TrackedState:
         assert self._copy is not None
         self.ranks = StateRanks(comm)
         if votes.any_true(comm, not self._first_digests):
-            # The failure came while the ranks compared them.
+            # The failure may have come while the ranks compared these digests. If only some ranks
+            # still had them, only those would enter the all-reduce of `_warn_of_stale`.
             self._first_digests = {}
         self.values.update(self._copy.restore(self.ranks, self.gpus))
 
     def _checked_trees(self) -> tuple[dict[str, StateNode], dict[str, dict[str, str]]]:
         """Return each name's present tree on the host, and its digests. Collective.
 
-        Raises: UsageError if replicated state differs between the ranks.
+        Raises: UsageError if replicated state, apart from buffers, differs between the ranks. Each
+            rank writes a chunk of that state, so the checkpoint would be a mixture of replicas.
         """
         names = sorted(self.values)
         declarations = self._declarations
@@ -488,7 +567,11 @@ class TrackedState:
 
     @advisory()
     def _warn_of_drift(self, name: str, tree: StateNode, differing: set[str]) -> None:
-        """Warn if the parameters of a module that a resume would average differ between ranks."""
+        """Warn if the parameters of a module that a resume would average differ between ranks.
+
+        `per_rank(model, merge="mean")` is meant for buffers, but it also turns off the check that
+        would find gradients that are not averaged.
+        """
         paths = differing & structure.module_paths(tree, name, "parameters")
         if paths and self._declarations[name].merge == "mean":
             self._warn(
@@ -498,7 +581,11 @@ class TrackedState:
             )
 
     def _require_same_start(self, new_state: dict[str, Declared]) -> None:
-        """Raise UsageError if modules that a resume would average start unequal. Collective."""
+        """Raise UsageError if modules that a resume would average start unequal. Collective.
+
+        Per-rank state is not compared otherwise, so ranks with different seeds would train
+        different models unnoticed.
+        """
         for name, declared in new_state.items():
             if declared.declaration.merge != "mean":
                 continue
@@ -533,6 +620,8 @@ class TrackedState:
                     f"{name}: expected a GradientReducer, as track got first, got "
                     f"{type(value).__name__}"
                 )
+            # The reducer deals its saved residuals out by its own ranks, and records are stored by
+            # the run's.
             if not _has_same_ranks(value.comm, comm):
                 raise UsageError(
                     f"{name}: expected a reducer of the run's {counted(comm.size, 'rank')}, got "
@@ -545,6 +634,7 @@ class TrackedState:
                 "the same comm"
             )
         tree = kinds.describe(value, name)
+        # A DTensor's placements already say how it is spread.
         if declaration.spread != "replicated" and dtensors.within(tree, name):
             raise UsageError(
                 f"{name}: expected no sharded or per_rank around DTensors; track it as it is"
@@ -569,7 +659,10 @@ class TrackedState:
         )
 
     def _find_nan(self, step: int, trees: dict[str, StateNode]) -> bool:
-        """Return whether an array has a NaN on any rank, and warn if that is new. Collective."""
+        """Return whether an array has a NaN on any rank, and warn if that is new. Collective.
+
+        A NaN in this start's first capture is no sign of divergence: it may be a placeholder.
+        """
         comm = self.ranks.comm
         path = votes.first(comm, self._local_nan_path(trees))
         if path and self._had_nan is False:
@@ -585,7 +678,7 @@ class TrackedState:
     def _local_nan_path(self, trees: dict[str, StateNode]) -> str:
         """Return the path of the first array in which this rank finds a NaN, or "".
 
-        Of a replicated array each rank searches only its chunk.
+        The replicas are known to be equal, so the ranks divide the search of a replicated array.
         """
         for name, tree in trees.items():
             is_replicated = self._declarations[name].spread == "replicated"
@@ -629,8 +722,9 @@ class TrackedState:
     ) -> None:
         """Warn of names that have neither changed nor been replaced up to the first checkpoint.
 
-        The first call, the run's trial before the first step, records the digests. The first call
-        after a step compares them. A resumed run may have finished phases. Collective.
+        The first call, the trial, records the digests. The first call after a step compares them.
+        A resumed run records none, since the names of a finished phase rightly stay as they are.
+        Collective.
         """
         if self._first_step is not None:
             was_compared = not self._first_digests
@@ -650,8 +744,10 @@ class TrackedState:
             if digest and digest == self._first_digests.get(name)
         }
         unchanged -= self._replaced | self._rebound
+        # A name is stale only if it has changed on no rank.
         stale = sorted(self.ranks.comm.allreduce_object(unchanged, operator.and_))
         self._first_digests = {}
+        # With gradient accumulation, the first update may still lie ahead.
         if stale and not self.implicit.accumulates:
             self._warn(
                 f"{name_list(stale)} did not change in {counted(step - self._first_step, 'step')}, "
@@ -664,6 +760,7 @@ class TrackedState:
     def _watched_digest(self, name: str, tree: StateNode, by_path: dict[str, str]) -> str:
         """Return a digest of what a loop should change in a name; "" if there is nothing."""
         spread = self._declarations[name].spread
+        # A reducer that does not compress has no state to change.
         if spread == "a reducer":
             return ""
         if spread == "sharded" or dtensors.within(tree, name):  # `by_path` lacks their values
@@ -685,6 +782,7 @@ def _has_same_ranks(a: Communicator, b: Communicator) -> bool:
 
 
 def _has_nan(x: Array) -> bool:
+    """Return whether an array has a NaN. bfloat16 is named, since its `kind` is not "f"."""
     if not x.size or not (x.dtype.kind in "fc" or x.dtype == bfloat16):
         return False
     with np.errstate(invalid="ignore"):
@@ -692,13 +790,17 @@ def _has_nan(x: Array) -> bool:
 
 
 def _as_declared(value: Any, known: Declaration | None) -> Declared:
-    """Return a value with its declaration: the program's, else the one that its type implies."""
+    """Return a value with its declaration: the program's, else the one that its type implies.
+
+    `known` is the name's earlier declaration, which a later object of that name need not repeat.
+    """
     if isinstance(value, Declared):
         return value
     if is_sharded_object(value):
         return sharded(value, value.sharded_axis)
     if isinstance(value, GradientReducer):
         return Declared(value, Declaration("a reducer"))
+    # Each rank has the state of other parameters.
     if kinds.is_zero_optimizer(value):
         return Declared(value, known or Declaration("per rank"))
     return Declared(value, known or Declaration("replicated"))
@@ -723,7 +825,11 @@ def _apply(name: str, restoration: Restoration) -> Any:
 
 
 def _watched_paths(tree: StateNode, name: str) -> list[str]:
-    """Return the paths of which a loop should change one: arrays, or an immutable's members."""
+    """Return the paths of which a loop should change one: arrays, or an immutable's members.
+
+    Plain values in a mutable container, such as settings, may rightly stay the same, and so may an
+    unused generator. A key of JAX is immutable, so a loop must replace it.
+    """
     if tree.kind in (PLAIN, "tuple", "namedtuple"):
         return [path for path, _ in nodes(tree, name)]
     if tree.kind not in (ARRAY, kinds.KEY) and kinds.KINDS[tree.kind].is_random:

@@ -4,6 +4,9 @@ State may change its structure while it runs: a list grows, an optimizer makes i
 first step. So a checkpoint has the digest of the structure with which its run began. A program that
 tracks that structure again, or the saved one, gets the saved state. Any other structure is that of
 another program, and is refused.
+
+The *structure* is the paths of a tree with their dtypes, shapes and kinds, but no values.
+*Settings* are its plain values, such as a learning rate.
 """
 
 from __future__ import annotations
@@ -36,7 +39,10 @@ Structure = dict[str, str]
 """Path -> a description, for a tree's leaves and the objects that only the program can make."""
 
 MAX_SETTINGS = 500
-"""How many plain values of a name are compared with those of the run's first start."""
+"""How many plain values of a name are compared with those of the run's first start.
+
+Every checkpoint stores them, and a tracked dict may be large. Later ones only miss a warning.
+"""
 
 
 def structure_of(tree: StateNode, name: str, axis: int | None = None) -> Structure:
@@ -67,10 +73,15 @@ def _entries(
 
 
 def _needs_source(node: StateNode) -> bool:
+    """Return whether a resume needs the program's object, since checkpoints name no classes."""
     return node.kind in KINDS and KINDS[node.kind].needs_source
 
 
 def _describe_object(node: StateNode) -> str:
+    """Return an object's kind and content, such as a generator's algorithm.
+
+    Checkpoints hold digests of these strings, so another wording could refuse stored runs.
+    """
     article = "an" if node.kind[0] in "aeiou" else "a"
     if node.content is None:
         return f"{article} {node.kind}"
@@ -79,12 +90,17 @@ def _describe_object(node: StateNode) -> str:
 
 @advisory(dict)
 def settings_of(tree: StateNode, name: str) -> dict[str, str]:
-    """Return a tree's first plain values as texts, by path; those of random generators left out."""
+    """Return a tree's first plain values as strings, by path.
+
+    A resume compares them to warn of edits that it overwrites. Random generators are left out,
+    since their numbers are state that nobody has set.
+    """
     return dict(itertools.islice(_settings(tree, name), MAX_SETTINGS))
 
 
 def _settings(node: StateNode, path: str) -> Iterator[tuple[str, str]]:
     if node.kind == PLAIN or isinstance(node.content, list):
+        # The path is shown to the user, who never wrote this level.
         yield path.replace("['state_dict']", ""), short_repr(node.content)
     elif not merging.is_random(node):
         for key, member in node.members.items():
@@ -92,7 +108,11 @@ def _settings(node: StateNode, path: str) -> Iterator[tuple[str, str]]:
 
 
 def objects_of(tree: StateNode) -> str:
-    """Return the classes of a tree's optimizers, schedulers and the like, with their sizes."""
+    """Return the classes of a tree's optimizers, schedulers and the like, with their sizes.
+
+    By this string a resume tells a later phase's optimizer from an earlier one of the same name.
+    Modules are left out, since DDP or torch.compile may change their class between starts.
+    """
     found = []
     for _, node in nodes(tree, ""):
         if node.kind == OBJECT and not kinds.is_module(node.source):
@@ -108,13 +128,18 @@ def module_paths(tree: StateNode, name: str, members: str) -> set[str]:
     paths = set()
     for path, node in nodes(tree, name):
         if kinds.is_module(node.source):
+            # A state dict lists a tied tensor under each of its names.
             named = getattr(node.source, f"named_{members}")(remove_duplicate=False)
             paths |= {path_of(path_of(path, "state_dict"), key) for key, _ in named}
     return paths
 
 
 def buffer_paths(tree: StateNode, name: str) -> set[str]:
-    """Return the paths of the arrays in which models keep statistics of their rank's batches."""
+    """Return the paths of the arrays in which models keep statistics of their rank's batches.
+
+    These may differ between ranks without a declaration, or no model with BatchNorm could be
+    tracked as it is. They are PyTorch's buffers, Flax's batch statistics and Equinox's State.
+    """
     paths = module_paths(tree, name, "buffers")
     for path, node in nodes(tree, name):
         is_of_nnx = arrays.is_subclass(type(node.source), "flax.nnx", "BatchStat")
@@ -144,6 +169,7 @@ def require_matching(
     changed = [path for path in current if path in saved and current[path] != saved[path]]
     added = [path for path in current if path not in saved]
     missing = [path for path in saved if path not in current]
+    # A changed shape tells the user most, so it is named first.
     path = (changed or added or missing)[0]
     raise mismatch_error(
         path, saved.get(path, "nothing"), current.get(path, "nothing"), checkpoint_path
@@ -161,7 +187,8 @@ def mismatch_error(path: str, saved: str, current: str, checkpoint_path: str) ->
 def require_restorable(tree: StateNode, name: str, tracked: Structure) -> None:
     """Raise UsageError if a tree has an object that a resume could not make.
 
-    `tracked` is the structure that `track` got.
+    A restarted program has only the objects that it gives to `track`, whose structure is `tracked`.
+    Refusing at the save tells the user at once, and not when the checkpoint is needed.
     """
     for path, node in nodes(tree, name):
         if _needs_source(node) and tracked.get(path) != _describe_object(node):
@@ -176,6 +203,7 @@ def require_shardable(tree: StateNode, name: str, axis: int) -> None:
     """Raise UsageError unless a tree is a pytree of arrays that have this axis."""
     for path, node in nodes(tree, name):
         exports = node.kind in KINDS and KINDS[node.kind].exports
+        # Nothing says which arrays of an arbitrary state dict are split along the axis.
         if exports and not is_sharded_object(node.source):
             raise UsageError(
                 f"{path}: sharded expected arrays or pytrees of them, got "
@@ -197,12 +225,13 @@ def require_shardable(tree: StateNode, name: str, axis: int) -> None:
 class RestoreCheck:
     """Finds what would fail or go wrong in `restore`, before anything is changed.
 
-    It sees all names of a resume.
+    One instance sees all names of a resume, since two names may share an object.
     """
 
     def __init__(self, checkpoint_path: str):
         self._checkpoint_path = checkpoint_path
-        # By the id of a program's object: its first path, and its two nodes there.
+        # By the id of a program's object: its first path, and its current and saved nodes there.
+        # The current node keeps the object alive, so that no other object gets that id.
         self._targets: dict[int, tuple[str, StateNode, StateNode]] = {}
 
     def target(
@@ -211,7 +240,8 @@ class RestoreCheck:
         """Return the tree into which `saved` is restored.
 
         That is `current`, but with a copy of each container that stands for two different saved
-        values, as after `average = params`.
+        values. A program may begin with `average = params`, and let the two diverge. Restored into
+        the one container, the second value would overwrite the first.
 
         Raises: CheckpointError, DataError, UsageError.
         """
@@ -223,6 +253,7 @@ class RestoreCheck:
             if other_path:
                 current = _unshare(current, path, other_path)
         if saved.kind in KINDS and KINDS[saved.kind].exports:
+            # An exported state is restored into new containers, so sharing within it is harmless.
             in_place = False
         members = {} if current is None else dict(current.members)
         for key, member in saved.members.items():
@@ -239,6 +270,8 @@ class RestoreCheck:
             state = {key: member.content for key, member in saved.members.items()}
             loader_position(current.source, state)  # raises if the loader cannot go there
         if saved.kind == OBJECT and PARAMETERS in current.members and PARAMETERS in saved.members:
+            # PyTorch's `load_state_dict` matches state to parameters by position, and checks no
+            # shapes.
             saved_shapes = _list_items(saved.members[PARAMETERS])
             current_shapes = _list_items(current.members[PARAMETERS])
             shapes = itertools.zip_longest(saved_shapes, current_shapes, fillvalue="none")
@@ -254,7 +287,8 @@ class RestoreCheck:
     def _conflicting_path(self, current: StateNode, saved: StateNode, path: str) -> str:
         """Return the path at which the same object takes another value; empty if there is none.
 
-        It records the first path at which each of the program's objects is seen.
+        It records the first path at which each of the program's objects is seen. Sharing is fine
+        if the saved values are equal, as those of tied weights are.
         """
         is_jax_array = current.kind == ARRAY and current.library_name == "jax"
         if current.kind in (PLAIN, KEY) or is_jax_array:  # these are never changed in place
@@ -277,7 +311,11 @@ def _list_items(node: StateNode) -> list[str]:
 
 
 def _unshare(current: StateNode, path: str, other: str) -> StateNode:
-    """Return the node with a copy of its container. Raises: CheckpointError for other values."""
+    """Return the node with a shallow copy of its container.
+
+    Raises: CheckpointError for an array or an object. The program expects those to be restored in
+    place, and would go on using the shared one.
+    """
     if current.kind == ARRAY or KINDS[current.kind].exports:
         noun = "array" if current.kind == ARRAY else "object"
         raise CheckpointError(

@@ -1,4 +1,10 @@
-"""A tracked value as a tree of plain values and arrays, whose members are matched by key."""
+"""A tracked value as a tree of plain values and arrays, whose members are matched by key.
+
+With one form for all kinds of values (kinds.py), saving, comparing and merging need no case for
+each. A *plain* value is a number, a string, bytes or None. A *path* names a node as Python would,
+as in params['w'][0], so it serves both as a key and in messages. A *digest* is a short hash, by
+which ranks and starts compare values without sending or storing them.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +21,7 @@ PLAIN = "plain"
 """The two kinds of leaves. kinds.py has all others."""
 
 NO_MEMBERS: Mapping[Hashable, StateNode] = MappingProxyType({})
+"""Read-only, since all leaves share it."""
 
 
 class StateNode(NamedTuple):
@@ -49,6 +56,8 @@ def path_of(parent: str, key: Hashable) -> str:
 def bare_path(path: Any) -> str:
     """Return a path without the names that DDP and torch.compile add to those of their module.
 
+    A program may add or remove these wrappers between two starts, and must still resume.
+
     >>> bare_path("model['state_dict']['module.head.weight']"), bare_path("model.module")
     ("model['state_dict']['head.weight']", 'model')
     """
@@ -68,7 +77,10 @@ def nodes(tree: StateNode, path: str) -> Iterator[tuple[str, StateNode]]:
 
 
 def array_leaves(tree: StateNode, path: str) -> dict[str, Any]:
-    """Return a tree's arrays, sorted by path so that the order of a rank's dicts is irrelevant."""
+    """Return a tree's arrays, sorted by path so that the order of a rank's dicts is irrelevant.
+
+    All ranks must compute the same offsets in a checkpoint from this order.
+    """
     found = {node_path: node.content for node_path, node in nodes(tree, path) if node.kind == ARRAY}
     return {node_path: found[node_path] for node_path in sorted(found)}
 
@@ -103,12 +115,17 @@ def on_host(tree: StateNode) -> StateNode:
 
 
 def is_shard(array: Any, axis: int | None) -> bool:
-    """Return whether an array is a rank's part. `axis` is None unless the state is sharded."""
+    """Return whether an array is a rank's part. `axis` is None unless the state is sharded.
+
+    An array without dimensions, such as a step count, cannot be split, and is replicated.
+    """
     return axis is not None and len(array.shape) > 0
 
 
 def describe_array(array: Any, axis: int | None = None) -> str:
     """Return an array's dtype and shape as text, with * for the length of a sharded axis.
+
+    These strings are compared, and the length of a part may differ between ranks and starts.
 
     >>> import numpy as np
     >>> describe_array(np.zeros((2, 3)), axis=0)
@@ -122,14 +139,15 @@ def describe_array(array: Any, axis: int | None = None) -> str:
 
 
 def digest_of_text(text: str) -> str:
-    """Return the checksum of a text."""
+    """Return the checksum of a string, even one with surrogates, as a file name may have."""
     return checksum(text.encode(errors="backslashreplace"))
 
 
 def digests(tree: StateNode, path: str, axis: int | None = None) -> dict[str, str]:
     """Return a digest of each node by path.
 
-    That of a rank's part of an array covers only what all parts have in common.
+    One for each node lets an error name the member that differs. For a rank's part of a sharded
+    array, the digest covers only what all parts must share: the dtype and the other axes' lengths.
     """
     found = {}
     for node_path, node in nodes(tree, path):
@@ -144,7 +162,7 @@ def digests(tree: StateNode, path: str, axis: int | None = None) -> dict[str, st
 
 
 def digest_of_all(by_path: Mapping[str, str]) -> str:
-    """Return one digest of many, whatever their order."""
+    """Return one digest of many, whatever their order, in which the ranks' dicts may differ."""
     return digest_of_text(repr(sorted(by_path.items())))
 
 

@@ -2,6 +2,9 @@
 
 These are arrays in closures and globals, a module's tensors outside its state dict, and the static
 fields of pytrees. A checkpoint holds their digests, so that a resume can name those that differ.
+
+If such a value is random and unseeded, or training changes it, a resumed model silently computes
+something else. The digests only lead to a warning, so no function here may end a run.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from hpcai.run.tracked import arrays, kinds
 from hpcai.run.tracked.tree import ARRAY, StateNode, digest_of_text, nodes
 
 MAX_VALUES = 500
+"""Bounds the time of a search and the digests in a checkpoint. Later values go unchecked."""
 MAX_ELEMENTS = 1 << 16
 """Only a corner of an array is compared, since a closure may hold a whole data set."""
 
@@ -27,18 +31,23 @@ Named = Iterable[tuple[str, Any]]
 
 
 def in_tree(tree: StateNode, name: str) -> Named:
-    """Yield such values of tracked state, with their paths."""
+    """Yield the unsaved values within tracked state, with their paths."""
     for path, node in nodes(tree, name):
         if kinds.is_module(node.source):
             yield from in_code(node.source, path, set())
         elif node.kind == "pytree":
             for key, value in getattr(node.source, "__dict__", {}).items():
+                # An attribute that is no child is a static field. Only simple types print alike in
+                # every start.
                 if key not in node.members and type(value) in (int, float, str):
                     yield f"{path}.{key}", value
 
 
 def in_code(value: Any, name: str, seen: set[int]) -> Named:
-    """Yield such arrays of a module, a function, or a tuple of these such as a Model."""
+    """Yield the unsaved arrays of a module, a function, or a tuple of these such as a Model.
+
+    `seen` has the ids of the visited objects, since functions may refer to each other.
+    """
     if id(value) in seen:
         return
     seen.add(id(value))
@@ -47,15 +56,19 @@ def in_code(value: Any, name: str, seen: set[int]) -> Named:
             yield from in_code(member, name, seen)
     elif kinds.is_module(value):
         for path, module in value.named_modules(prefix=name):
+            # The other buffers are in the state dict.
             transient = module._non_persistent_buffers_set
             buffers = {key: x for key, x in module._buffers.items() if key in transient}
             yield from _arrays_among(vars(module) | buffers, path)
     elif callable(value):
-        # Not a function, one with a variable that is not set yet, or an odd `__getattr__`.
+        # This fails for a callable that is no function, a closure's variable that is not set yet,
+        # or an odd `__getattr__`.
         with contextlib.suppress(Exception):
             function = inspect.unwrap(value)
             scopes = inspect.getclosurevars(function)
             variables = dict(scopes.nonlocals)
+            # A library's own arrays are not the program's. But its closures are followed, since a
+            # wrapper, such as JAX's `grad`, holds the program's function there.
             is_installed = "-packages/" in function.__code__.co_filename
             if not is_installed and not str(function.__module__).startswith("hpcai."):
                 variables |= scopes.globals
@@ -65,6 +78,7 @@ def in_code(value: Any, name: str, seen: set[int]) -> Named:
 
 
 def _arrays_among(variables: Mapping[str, Any], path: str) -> Named:
+    """Yield the arrays, except those that require a gradient: parameters are saved anyway."""
     for key, value in variables.items():
         cls: type = type(value)
         if arrays.library_of(cls) and not getattr(value, "requires_grad", False):
@@ -73,7 +87,10 @@ def _arrays_among(variables: Mapping[str, Any], path: str) -> Named:
 
 @advisory(dict)
 def digests(values: Named) -> dict[str, str]:
-    """Return a digest for each name; values of one name share it."""
+    """Return a digest for each name; values of one name share it.
+
+    Names can repeat, since two functions may have the same name.
+    """
     found: dict[str, str] = {}
     for name, value in islice(values, MAX_VALUES):
         if (text := _text_of(value)) is not None:
@@ -86,6 +103,8 @@ def _text_of(value: Any) -> str | None:
     """Return a number as text, or a digest of an array; None for one that is sparse, say."""
     if kinds.describe(value, "").kind != ARRAY:
         return f"{value}"
+    # Slice every axis: flattening could copy the whole array. The `...` keeps an array without
+    # dimensions an array.
     edge = int(MAX_ELEMENTS ** (1 / max(value.ndim, 1)))
     corner = value[(*[slice(edge)] * value.ndim, ...)]
     return checksum(arrays.as_bytes(arrays.host(corner)))
@@ -93,7 +112,10 @@ def _text_of(value: Any) -> str | None:
 
 @advisory()
 def warn_of_changes(saved: Mapping[str, str], values: Named) -> None:
-    """Name the values that differ from their digests in a checkpoint."""
+    """Name the values that differ from their digests in a checkpoint.
+
+    A name that the program lacks is skipped: a model may create a cache only in its first step.
+    """
     present = digests(values)
     if changed := [name for name in saved if present.get(name, saved[name]) != saved[name]]:
         log.warn(

@@ -1,6 +1,9 @@
 """Lays out the tracked names in the two arrays of bytes of a checkpoint.
 
-docs/notes/training.md describes them.
+SHARED has what all ranks have, and then the index. Each rank writes one chunk of it, so the ranks
+share the work and each byte is stored once. PARTS has what only single ranks have: sharded arrays,
+DTensors, and the records of per-rank state. A *run* is a contiguous range of either array that one
+rank writes. encoding.py has the other terms, and docs/notes/training.md the format.
 """
 
 from __future__ import annotations
@@ -25,7 +28,8 @@ from hpcai.run.tracked.tree import StateNode, array_leaves, is_shard
 class StateLayout:
     """One checkpoint, to which all ranks add the same names in the same order.
 
-    The trees have numpy's arrays.
+    Each rank computes the offsets by itself, so another order would make ranks overwrite each
+    other's bytes. The trees have numpy's arrays.
     """
 
     def __init__(self, ranks: StateRanks):
@@ -47,6 +51,7 @@ class StateLayout:
         if declaration.axis is not None:
             addresses |= self._add_sharded(sharded, declaration.axis)
         if self._ranks.rank == 0:
+            # Only rank 0 writes the index, so the others need not encode the tree.
             self._index[name] |= {
                 "tree": encoding.encode(tree, name, addresses),
                 "beginnings": initial_digests,
@@ -69,6 +74,7 @@ class StateLayout:
         local = {path: x for path, x in leaves.items() if path not in common}
         addresses |= self._add_shared(name, declaration, shared)
         addresses |= _consecutive_addresses(RECORD, local)
+        # Each record has its own JSON, since the ranks' plain values and shapes may differ.
         fields = {"tree": encoding.encode(tree, name, addresses), "beginnings": initial_digests}
         text = encoding.json_bytes(fields)
         array_bytes = sum(x.nbytes for x in local.values())
@@ -81,7 +87,8 @@ class StateLayout:
             end += piece.nbytes
         self._parts_bytes += total_bytes
 
-        # A table after all records has a row for each rank.
+        # A table after all records has a row for each rank. So a reader finds any rank's record,
+        # and the index does not grow with the ranks.
         location = encoding.RecordLocation(start, json_start=start + array_bytes, stop=end)
         row = arrays.as_bytes(np.array(location, np.int64))
         self._index[name]["table"] = self._parts_bytes
@@ -113,6 +120,7 @@ class StateLayout:
         index_offset = offset  # the index follows the arrays
         if self._ranks.rank == 0:
             runs.append(ArrayRun(SHARED, index_offset, encoding.json_bytes(self._index)))
+        # Every manifest has an identity and a layout, although tracked state is no model.
         meta = {
             "identity": {"model": "state", "dtype": "int8", "parameters": []},
             "state": {"ranks": self._ranks.size, "index": index_offset, **about},
@@ -122,7 +130,10 @@ class StateLayout:
     def _add_dtensors(
         self, name: str, tree: StateNode
     ) -> tuple[dict[str, Array], dict[str, ArrayAddress]]:
-        """Place a tree's DTensors. Return its other arrays, and the addresses of the DTensors."""
+        """Place a tree's DTensors. Return its other arrays, and the addresses of the DTensors.
+
+        Each is stored as its full array, flat, so that a resume can cut it for any mesh.
+        """
         leaves = array_leaves(tree, name)
         addresses = {}
         if tensors := dtensors.within(tree, name):
@@ -159,6 +170,8 @@ class StateLayout:
         starts, totals = self._ranks.offsets([x.shape[axis] for x in leaves.values()])
         addresses = {}
         for (path, x), start, total in zip(leaves.items(), starts, totals, strict=True):
+            # With the sharded axis first, a rank's part is one range of bytes on any number of
+            # ranks.
             rows = np.moveaxis(x, axis, 0)
             row_bytes = math.prod(rows.shape[1:]) * x.itemsize
             shape = list(x.shape)
