@@ -5,6 +5,12 @@ A call tries the kernels' fast path. Otherwise calls/ checks it, and executors/d
 Every collective first compares the calls of the ranks (kind, shape, dtype, operation, root and
 algorithm). A difference is an error on all ranks that shows both sides, where plain MPI would hang
 or return garbage.
+
+The *fast path* is one call into C++ that checks plain arguments and runs the collective. It returns
+a *status*: 0 if it is done, NOT_HERE if Python must take the call, or a failure. The *guard*
+(watchdog/guard.py) refuses nested calls and those of a second thread; `@exclusive` enters it.
+`dispatch.agree` is the comparison of calls. It also takes a rank's `problem`, an invalid argument:
+a rank that raised by itself would leave the others waiting.
 """
 
 from __future__ import annotations
@@ -48,22 +54,31 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+# torch.compile must not trace into calls that communicate; see common/eager.py.
 eager.methods()(Background)
 eager.methods()(Request)
 
 
 class _RootError(NamedTuple):
-    """What rank 0 sends in place of the result of its work."""
+    """What rank 0 sends in place of the result of its work.
+
+    The wrapper tells a raised error from an exception that the work returns as its result.
+    """
 
     error: Exception
 
 
 def _require_file_descriptors(transport: Transport, is_world: bool) -> None:
-    """Raise LaunchError on all ranks if any rank is about to run out of file descriptors."""
+    """Raise LaunchError on all ranks if any rank is about to run out of file descriptors.
+
+    A communicator opens files for its shared memory. A rank that failed there would leave the
+    others waiting, so all ranks check first.
+    """
     local_shortage = descriptors.shortage(transport.ranks[transport.rank])
     shortage = votes.first(transport, local_shortage)
     if shortage:
         error = LaunchError(shortage)
+        # Ranks can end together, without an abort, only if the whole job raises the error.
         error.everywhere = is_world
         raise error
 
@@ -116,6 +131,8 @@ class Communicator:
         self.dispatch: Dispatch = Dispatch(
             transport, None if parent is None else parent.guard.owner
         )
+        # Names this communicator alike on all its ranks, so that the watchdog can compare their
+        # counts of calls. The first rank tells apart the groups of one split.
         self.path: tuple[int, ...] = ()
         self.family: weakref.WeakSet[Communicator]  # all communicators split from the same world
         if parent is None:
@@ -126,6 +143,8 @@ class Communicator:
         self.family.add(self)
         if self.size > 1:
             _require_file_descriptors(transport, is_world=parent is None)
+        # Groups of a mesh must round like their siblings, so only the whole job and its nodes may
+        # fold in the order of their NUMA domains; see `splitting.find_domains`.
         is_whole = parent is None or (
             parent.layout.is_whole and (is_node or self.size == parent.size)
         )
@@ -145,6 +164,7 @@ class Communicator:
         self._node: Communicator | None = None
         self._levels: Levels | None = None
         self._selection: cost_model.Selection | None = None
+        # Kept here, since each attribute lookup counts in a short collective.
         self._preferred = self.dispatch.algorithm
         self._fast_path = self.dispatch.fast_path
         self._fast_chunk = self.dispatch.fast_chunk
@@ -187,11 +207,17 @@ class Communicator:
             )
         if self.program_mpi is None:
             self.program_mpi = self._duplicate(self.transport)
+        # Another rank may need this rank's own MPI requests to move before it can come to a
+        # collective, so from here on waits make MPI progress often.
         self.transport.family.serve_host()
         return self.program_mpi
 
     @exclusive
     def _duplicate(self, transport: MpiTransport) -> Any:
+        """Return a duplicate of MPI's communicator, whose messages never match hpcai's.
+
+        The comparison turns a rank that makes another call into an error, where MPI would hang.
+        """
         self.dispatch.agree(CallRecord("mpi"))
         return transport.duplicate()
 
@@ -204,6 +230,7 @@ class Communicator:
 
     @exclusive
     def _split_by_node(self) -> Communicator:
+        """Make the node's communicator. Only this first call is collective and guarded."""
         self.dispatch.agree(CallRecord("split_by_node"))
         self._node = self._split(self.layout.node_of(self.rank), self.rank, is_node=True)
         assert self._node is not None
@@ -214,6 +241,7 @@ class Communicator:
 
         The first call is collective.
         """
+        # Cached, so that later calls need no other rank, and make no new communicators.
         if self._levels is None:
             self._levels = split_levels(self)
         return self._levels
@@ -237,6 +265,7 @@ class Communicator:
         return self._split(color, key)
 
     def _split(self, color: int | None, key: int, is_node: bool = False) -> Communicator | None:
+        # Ranks that join no group count too, so that the next split has one number on all ranks.
         self._splits += 1
         transport = self.transport.split(color, key)
         return None if transport is None else Communicator(transport, self, self._splits, is_node)
@@ -254,6 +283,7 @@ class Communicator:
         Returns: the communicator of these ranks.
         Raises: ValueError (no such ranks or tag; this rank is not a member).
         """
+        # No `agree` here: the ranks outside of the group make no call to compare with.
         if problem := checks.group_problem(ranks, tag, self.rank, self.size):
             raise problem
         self.guard.check("group")
@@ -283,10 +313,13 @@ class Communicator:
             without bytes).
         """
         problem = checks.empty_problem(shape, dtype) or checks.library_problem(xp)
+        # The ranks compare shape and dtype before they allocate, so a template stands for the
+        # array.
         template = None
         if problem is None:
             template = checks.template(shape, dtype)
             if xp is not np:
+                # Imported late, so that a run on CPUs does not load the GPU's collectives.
                 from hpcai.comm.gpu import device
 
                 on_gpu = device.symmetric_empty(self, xp, template.shape, dtype)
@@ -295,6 +328,7 @@ class Communicator:
         self.dispatch.agree(CallRecord("symmetric_empty", template, problem=problem))
         memory = self.dispatch.node_memory
         shared = None if memory is None else memory.empty(shape, dtype)
+        # An ordinary array gives the same results, only with copies.
         if shared is None or xp is not np:
             return xp.empty(shape, dtype)
         return shared
@@ -314,6 +348,7 @@ class Communicator:
         >>> threads.run(2, lambda comm: comm.allreduce(comm.adopt(np.ones(3))).tolist())
         [[2.0, 2.0, 2.0], [2.0, 2.0, 2.0]]
         """
+        # An array of PyTorch or JAX is adopted as a view, and returned in its own library.
         if foreign.is_foreign(x):
             return operands.like(self.adopt(operands.readable("adopt", x)), x)
         xp = namespace(x)
@@ -352,6 +387,8 @@ class Communicator:
         """
         if self._memory is None:
             raise ValueError("staged_up_to is for ranks that share memory")
+        # Sizes that tuning has left to MPI would take neither of the two ways that the limit
+        # selects.
         without_mpi = self._memory.ways._replace(mpi_sizes=())
         with self._memory.trying(staging.uniform_limits(limit_bytes), without_mpi):
             yield
@@ -412,6 +449,7 @@ class Communicator:
     @property
     def waiting_since(self) -> float:
         """The time.monotonic() at which this rank's current wait began; 0 if it is not waiting."""
+        # A rank waits in one part at a time, and the other parts say 0.
         return max(part.waiting_since for part in self.dispatch.waiting_parts)
 
     @property
@@ -440,6 +478,7 @@ class Communicator:
             seconds: above 0, 1e7 at most.
         Raises: UsageError (other values).
         """
+        # The module's value serves later communicators, and the loop those that exist.
         seconds = timeouts.set_timeout(seconds)
         for comm in self.family:
             comm.limit_waits(seconds)
@@ -483,6 +522,7 @@ class Communicator:
         """
         if algorithm == "auto":
             algorithm = self._preferred
+        # The inlined call below knows neither a named algorithm nor `out`.
         if algorithm != "auto" or out is not None:
             return self.collective("allreduce", x, op, 0, algorithm, out)
         # `collective` is inlined: one more Python call would add a sixth to a short all-reduce.
@@ -496,13 +536,15 @@ class Communicator:
                 return scalars.collective(self, "allreduce", x, op, 0)
             is_vector = isinstance(x, np.ndarray) and x.ndim == 1 and not x.dtype.names
             if is_vector and checks.needs_c_order("allreduce", x):
-                # Programs catch this error.
+                # Other strided arrays are copied. Here released programs catch the error.
                 self.dispatch.refuse("allreduce", ValueError(checks.STRIDED_VECTOR_ERROR))
             return self._checked(status, "allreduce", x, op, 0, algorithm, out)
         return x
 
     def collective(self, kind: str, x: T, op: Any, root: int, algorithm: str, out: Any = None) -> T:
         """Internal: run an ordinary collective, by the fast path if possible."""
+        # The fast path does not enter the guard. So if a signal handler raises within it, the guard
+        # must be told that this rank has left a call half-way.
         try:
             status = self._fast_path(kind, x, op, root, out) if algorithm == "auto" else NOT_HERE
         except BaseException as error:
@@ -514,6 +556,8 @@ class Communicator:
 
     def repeat(self, kind: str, x: Any, op: Any, root: int, out: Any) -> bool:
         """Internal: run a collective if the kernels need no checks in Python, and say whether."""
+        # For callers with a slow way of their own, which they take after False. A reduce or a
+        # gather needs a plan that Python has made, so only its repetitions can skip Python.
         path = self.dispatch.rooted_path if kind in {"reduce", "gather"} else self._fast_path
         try:
             status = path(kind, x, op, root, out)
@@ -526,6 +570,9 @@ class Communicator:
         self, kind: str, x: Array, op: str, out: Array | None = None, algorithm: str = "auto"
     ) -> None:
         """Internal: an all-reduce or a reduce-scatter that may round partial sums to 16 bits."""
+        # `allreduce` promises to round once, so it may have to send partial sums as f32. Gradients
+        # can bear more roundings, and save a third of the bytes. The request travels in place of
+        # the root, so the fast path and the comparison of calls need no further argument.
         if algorithm == "auto" and kind == "allreduce":
             algorithm = self._preferred
         self.collective(kind, x, op, self._rounding(x, op), algorithm, out)
@@ -540,6 +587,7 @@ class Communicator:
         """Return MAY_ROUND where that saves bytes and keeps a mean in range; else 0."""
         if not self.gains_by_rounding or x.itemsize != 2 or x.dtype.kind in "iu":
             return 0
+        # With unequal groups, the rounded parts of the largest f16 can add up to infinity.
         if op == "mean" and x.dtype == np.float16 and not to_owners.has_equal_groups(self.layout):
             return 0
         return schedule.MAY_ROUND if op in ("sum", "mean") else 0
@@ -570,6 +618,7 @@ class Communicator:
         Returns: a request, whose `wait()` returns `x`.
         Raises: by `wait`, as `allreduce`.
         """
+        # A tensor of another library is reduced as a view, which the request holds until `wait`.
         if type(x) is not np.ndarray and (borrowed := foreign.borrow(x)):
             request = self.iallreduce(borrowed.view, op, algorithm=algorithm)
             return cast(Request, BorrowedRequest(request, borrowed))
@@ -600,6 +649,7 @@ class Communicator:
             uncoded: beside a bucket on a GPU, flat arrays of floats that are averaged exactly.
         Returns: the seconds for which this rank has coded; 0 on a GPU.
         """
+        # The kernels trust their arguments, so an array that does not fit would crash them.
         self.dispatch.check(checks.COMPRESSED, checks.bucket_problem(call, runs, residual))
         if namespace(runs[0]) is not np:
             from hpcai.comm.gpu.device import compressed_mean
@@ -607,10 +657,13 @@ class Communicator:
             compressed_mean(self, call, runs, residual, key, by_nccl, uncoded)
             return 0.0
         record = CallRecord(checks.COMPRESSED, runs[0], "", call.description)
+        # Nothing is encoded or sent, so the node sums the arrays where they lie, without a
+        # schedule.
         if call.is_exact and self.shares_memory:
             self.dispatch.run_list(record, tuple(runs))
             return 0.0
         executor = self.dispatch.runner.executor
+        # Coding is interleaved with the transfers, so only the executor can time it.
         coded_before_s = executor.coding_s
         self.dispatch.run_compressed(record, call, (residual, *runs), key)
         return executor.coding_s - coded_before_s
@@ -635,6 +688,8 @@ class Communicator:
         """
         if out is not None:
             return self.collective("reduce_scatter", x, op, 0, algorithm, out)
+        # The kernels return the chunk's view themselves, which saves a short call the slicing in
+        # Python. An integer in its place is a status.
         try:
             chunk = (
                 self._fast_chunk("reduce_scatter", x, op, 0) if algorithm == "auto" else NOT_HERE
@@ -666,6 +721,7 @@ class Communicator:
         Raises: as `allreduce`.
         Cost: between N nodes, n(N-1)/N elements leave each node.
         """
+        # An array without axes, such as a loss, has no room for the other ranks' values.
         if out is None and getattr(x, "ndim", 1) == 0 and not scalars.is_number(x):
             return arrays.allgather_value(self, x, algorithm)
         return self.collective("allgather", x, "", 0, algorithm, out)
@@ -749,6 +805,7 @@ class Communicator:
         """
         if self.repeat("reduce", x, op, root, out):
             return out if self.rank == root else None
+        # The test of the type comes first, since it is the cheapest and settles most calls.
         if type(x) is not np.ndarray and out is None and scalars.is_number(x):
             if problem := checks.root_problem("reduce", root, self.size):
                 self.dispatch.refuse("reduce", problem)
@@ -775,6 +832,7 @@ class Communicator:
         if self.repeat("gather", x, "", root, out):
             return out if self.rank == root else None
         if type(x) is not np.ndarray and out is None and scalars.is_number(x):
+            # As objects, numbers keep their types, which may differ between ranks.
             return self.gather_object(x, root)
         return self.dispatch.guarded(
             "gather", rooted_calls.to_root, self, "gather", x, "", root, out
@@ -798,6 +856,7 @@ class Communicator:
         >>> threads.run(2, lambda comm: comm.scatter(x if comm.rank == 0 else None))
         [array([0, 1]), array([2, 3])]
         """
+        # No fast path: only the root knows the shape and the dtype, and must tell the others first.
         return self.dispatch.guarded("scatter", rooted_calls.scatter, self.dispatch, x, root, out)
 
     def allgatherv(self, x: Any, *, out: Any = None, return_counts: bool = False) -> Any:
@@ -822,6 +881,7 @@ class Communicator:
         >>> threads.run(3, program)[0]
         (array([1, 2, 2]), array([0, 1, 2]))
         """
+        # The counts and the data are two phases. One guard spans both, so no call comes between.
         return self.dispatch.guarded(
             "allgatherv",
             uneven_calls.exchange,
@@ -851,6 +911,7 @@ class Communicator:
         >>> threads.run(2, lambda comm: comm.alltoallv(np.arange(3) + 10 * comm.rank, [1, 2]))
         [array([ 0, 10]), array([ 1,  2, 11, 12])]
         """
+        # As in `allgatherv`, one guard spans the counts and the data.
         return self.dispatch.guarded(
             "alltoallv",
             uneven_calls.exchange,
@@ -875,8 +936,11 @@ class Communicator:
             objects, no plain array).
         """
         self.guard.admit("isend")
+        # Programs need not wait for their sends, so each start drops a few that have ended.
         if self.messages:
             message.drop_ended(self.messages)
+        # The mailbox is the kernels' fast path. It returns True if the message has ended, and then
+        # one shared request serves; a false value leaves the message to Python.
         transfer = self.mailbox and self.mailbox.send(x, to, lane)
         if transfer is True:
             return self._sent
@@ -945,6 +1009,7 @@ class Communicator:
 
         Raises: RankMismatch, StallError and RankFailed, as `allreduce`.
         """
+        # The comparison of calls already waits for every rank.
         self.dispatch.agree(BARRIER)
 
     # Collectives on Python values.
@@ -1031,11 +1096,14 @@ class Communicator:
             self.guard.admit("on_root")  # an error of earlier calls is not sent as that of `work`
         result: Any = None
         if self.rank == 0:
+            # The other ranks are already in the broadcast below, and would take a collective within
+            # `work` for its result.
             guard = self.guard.closed_for("on_root") if self.size > 1 else contextlib.nullcontext()
             try:
                 with guard:
                     result = work()
             except Exception as error:
+                # The other ranks wait for a result. Rank 0 raises the original, with its traceback.
                 self.broadcast_object(_RootError(pickles.picklable_error(error)))
                 raise
         result = self.broadcast_object(result)
@@ -1090,6 +1158,8 @@ class Communicator:
 
         Raises: RankMismatch if another rank still calls one.
         """
+        # As a compared call, this gives a rank that still waits in a collective an error at once,
+        # and not at its timeout.
         self.dispatch.agree(CallRecord("leave"))
 
     def selection(self) -> cost_model.Selection:
@@ -1098,6 +1168,8 @@ class Communicator:
         The first call is collective.
         """
         if self._selection is None:
+            # The runner has agreed on one already, unless the ranks share memory or there is one
+            # rank.
             known = None if self._memory or self.size == 1 else self.runner.selection
             self._selection = known or cost_model.agree(self.transport, self.layout)
         return self._selection

@@ -7,7 +7,8 @@ hpcai.compress has codecs with the same names, which run outside of schedules. I
 scale, so 1e5 overflows there, and survives here.
 
 A step works on *pieces* of arrays, in each of which the blocks begin anew. Its *terms* are records
-of the same blocks in scratch memory. The functions here trust their arguments.
+of the same blocks in scratch memory. The functions here trust their arguments,
+since the communicator has checked the call once for all its steps.
 """
 
 from __future__ import annotations
@@ -34,6 +35,8 @@ __all__ = [
     "table",
 ]
 
+# The numbers come from the compiled kernels, which may lack a format that was just added to
+# FORMATS.
 _BUILT = native.kernels().tables()["wire_formats"] if native.is_native() else FORMATS
 
 NUMBERS = {name: number for number, name in enumerate(_BUILT)}
@@ -53,6 +56,8 @@ def kernel_number(form: str) -> int:
 def table(pieces: Array, terms: Sequence[int]) -> Array:
     """Return the operands of a step as one array of int64.
 
+    One flat array serves the reference, C++ and CUDA alike, and a plan can keep it on a GPU.
+
     Args:
         pieces: for each, the number of its first record, its offset in x, its position in the
             residual, and its length.
@@ -66,6 +71,8 @@ def encode(
 ) -> None:
     """Write the records of x + residual + the terms to `out`, and their error to `residual`.
 
+    One pass does all of it, since memory limits the speed: no partial sum is ever written.
+
     key: 32 bits, from which stochastic rounding derives its random numbers.
     """
     kernels = native.kernels()
@@ -77,7 +84,11 @@ def encode(
 
 
 def decode(form: str, table: Array, scratch: Array, x: Array, divisor: int) -> None:
-    """Write the sum of one or two terms, divided by `divisor`, to x."""
+    """Write the sum of one or two terms, divided by `divisor`, to x.
+
+    One term is a complete sum; two are the records of two nodes that have exchanged them. Both
+    nodes get the same bits, since the order of two terms does not matter.
+    """
     kernels = native.kernels()
     if kernels is None:
         reference.decode(form, table, scratch, x, divisor)

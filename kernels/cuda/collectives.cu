@@ -20,11 +20,13 @@
 
 namespace hpcai {
 
+// In 64 bits, since offsets are computed from these, and arrays may exceed 4 GiB. Kernels stride by
+// thread_count(), so that a launch can take few blocks and leave the rest to the backward pass.
 HPCAI_TILE long thread_number() { return long(blockIdx.x) * blockDim.x + threadIdx.x; }
 HPCAI_TILE long thread_count() { return long(gridDim.x) * blockDim.x; }
 HPCAI_TILE std::uintptr_t address_of(const char* x) { return reinterpret_cast<std::uintptr_t>(x); }
 
-// V numbers of type T that move together.
+// V numbers of type T that move together. One access of 16 bytes is faster than several short ones.
 template <class T, int V>
 struct Word {
     static constexpr long kBytes = sizeof(T) * V;
@@ -38,6 +40,8 @@ using Byte = Word<std::uint8_t, 1>;
 
 // work(word, offset) for this lane's share of nbytes from x on: aligned words of type W, and single
 // bytes at both ends.
+// A GPU faults on a word that is not aligned, and spans may begin at any byte. A *lane* is one of
+// the threads that share a span; neighbors take neighboring words, so their accesses coalesce.
 template <class W, class Work>
 HPCAI_TILE void each_word_of(const char* x, long nbytes, long lane, long lanes, Work work) {
     const long gap = long(-address_of(x) % W::kBytes);
@@ -74,6 +78,7 @@ struct CopyWord {
     }
 };
 
+// One thread reads both words before it writes either, so an all-to-all in place needs no buffer.
 struct SwapWord {
     char *a, *b;
     template <class W>
@@ -86,6 +91,7 @@ struct SwapWord {
     }
 };
 
+// The source is read once for all ranks.
 struct SpreadWord {
     char* const* ranks;
     int size, source;
@@ -100,6 +106,7 @@ struct SpreadWord {
 };
 
 // work(out, x, bytes of x, lane) for each lane of each span.
+// One launch serves all spans, since a launch for each would take longer than a short copy.
 template <class Work>
 HPCAI_TILE void each_span(char* out, const char* x, const long* spans, long count, long lanes,
                           Work work) {
@@ -109,6 +116,7 @@ HPCAI_TILE void each_span(char* out, const char* x, const long* spans, long coun
     }
 }
 
+// It converts while it copies, so that 16-bit floats need no pass of their own to become f32.
 template <class Out, class X>
 HPCAI_TILE void cast_spans(char* out, const char* x, const long* spans, long count, long lanes) {
     each_span(
@@ -118,6 +126,8 @@ HPCAI_TILE void cast_spans(char* out, const char* x, const long* spans, long cou
         });
 }
 
+// The sum of a ring's step, with the CPU's arithmetic and so its bits. A thread takes 16 bytes, its
+// widest load. 16-bit floats are folded and divided in f32, and rounded once.
 template <class Acc, class X>
 HPCAI_TILE void fold_pair(X* out, const X* left, const X* right, long n, RuntimeOp op,
                           Acc divisor) {
@@ -136,6 +146,7 @@ HPCAI_TILE void fold_pair(X* out, const X* left, const X* right, long n, Runtime
 
 using namespace hpcai;
 
+// extern "C", so that Python finds each kernel by its plain name.
 #define FOLD_PAIR(TYPE, ACC, X)                                                                \
     extern "C" __global__ void fold_pair_##TYPE(X* out, const X* left, const X* right, long n, \
                                                 int op, long divisor) {                        \
@@ -148,6 +159,7 @@ FOLD_PAIR(f64, double, double)
 FOLD_PAIR(i32, std::int32_t, std::int32_t)
 FOLD_PAIR(i64, std::int64_t, std::int64_t)
 
+// Packs the chunks of many ranks into a table, or back, in one launch.
 extern "C" __global__ void copy_spans(char* out, const char* x, const long* spans, long count,
                                       long lanes) {
     each_span(out, x, spans, count, lanes,
@@ -170,6 +182,7 @@ CAST_SPANS(bf16, bf16)
 
 extern "C" __global__ void spread(char* const* ranks, int size, int source, long offset,
                                   long nbytes) {
+    // All ranks' addresses are multiples of 16, so a word that is aligned in one is aligned in all.
     const SpreadWord work{ranks, size, source, offset};
     each_word_of<Word<std::uint32_t, 4>>(ranks[source] + offset, nbytes, thread_number(),
                                          thread_count(), work);
@@ -177,9 +190,11 @@ extern "C" __global__ void spread(char* const* ranks, int size, int source, long
 
 extern "C" __global__ void swap_rows(char* const* ranks, int size, int rank, long offset,
                                      long row_bytes, long lanes) {
+    // Both ranks of a pair work, on different bytes, so they need not wait for each other. The half
+    // is a multiple of 16, which keeps the second half as aligned as the first.
     const long half = row_bytes / 32 * 16;
     for (long item = thread_number(); item < (size - 1) * lanes; item += thread_count()) {
-        // each rank begins with another peer
+        // Each rank begins with another peer, so that not all use one GPU's link at once.
         const int peer = (rank + 1 + int(item / lanes)) % size;
         const long start = offset + (rank < peer ? 0 : half);
         char* local = global(ranks[rank]) + start + peer * row_bytes;

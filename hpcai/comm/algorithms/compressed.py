@@ -9,6 +9,11 @@ and the all-gather forwards records unchanged. So a node encodes each element on
 serves, and all ranks decode the same bytes. On a single node every rank counts as a node.
 
 Stages and shares depend on the layout and the call alone, and so do the bits of the result.
+
+A *block* is up to 256 elements of one array that share a scale, and travels as a *record* of fixed
+size. A *run* is a stretch of the bucket that is contiguous in memory, and a *piece* is a stretch of
+one array. *Terms* are records from other nodes that are still to be added. A *rail* is one rank of
+each node. The *residual* is the rounding error, which joins the next gradient.
 """
 
 from __future__ import annotations
@@ -61,9 +66,18 @@ MIN_STAGES = 4
 """With this many stages, most of the work on a node overlaps with transfers."""
 
 SEGMENT_BLOCKS = 720
-"""Two CPUs without a node around them exchange this many blocks at a time."""
+"""Two CPUs without a node around them exchange this many blocks at a time.
+
+Shorter stages let coding and transfer overlap sooner, but take more messages.
+"""
 
 RADIX = 4
+"""The nodes that meet in a round.
+
+A larger radix takes more messages, but fewer rounds, each of which adds a rounding error. On 1,024
+simulated nodes the error of int8 is 1.7% with radix 2, and 16% in a ring.
+"""
+
 COARSE_RADIX = 32
 """The radix of 4 bits and less, where each further encoding on the way adds a large error."""
 
@@ -82,6 +96,8 @@ Run = tuple[tuple[int, int], ...]
 class CompressedCall:
     """What a compressed schedule depends on, besides the layout and the rank.
 
+    It is frozen, so that it can be a key of caches, and compute its properties once for all steps.
+
     Attributes:
         form: the wire format, or EXACT.
         runs: the bucket. Blocks begin anew at each array.
@@ -97,7 +113,7 @@ class CompressedCall:
 
     @property
     def is_exact(self) -> bool:
-        """Whether its form is EXACT."""
+        """Whether the arrays travel as f32, and only share a call."""
         return self.form == EXACT
 
     @functools.cached_property
@@ -107,7 +123,7 @@ class CompressedCall:
 
     @functools.cached_property
     def extent(self) -> int:
-        """The elements that its residual needs."""
+        """The elements that a residual must have; the kernels do not check its bounds."""
         if self.held is not None:
             return sum(stop - start for start, stop in self.held)
         return max(map(sum, itertools.chain(*self.runs)), default=0)
@@ -117,15 +133,22 @@ class CompressedCall:
         """The call in words, which the ranks compare."""
         elements = counted(sum(self.lengths), "element")
         arrays = counted(sum(map(len, self.runs)), "array")
+        # Buckets of equal totals may be cut into other arrays, and so into other blocks. The
+        # checksum tells them apart without a list of all arrays.
         checksum = hashlib.blake2b(repr(self.runs).encode(), digest_size=7).hexdigest()
         return f"by {self.kind} in {self.form}, with {elements} in {arrays} (layout {checksum})"
 
     @functools.cached_property
     def _tables(self) -> list[Array]:
+        """Each run's positions and lengths as arrays, so that `pieces` needs no loop over them."""
         return [np.array(run, np.int64).reshape(-1, 2).T for run in self.runs]
 
     def pieces(self, spans: Iterable[Span]) -> Array:
-        """Return the table of the arrays' pieces that lie in these spans of the runs."""
+        """Return the table of the arrays' pieces that lie in these spans of the runs.
+
+        Spans are cut where an array ends, since no block may span two arrays: under one scale, the
+        small gradients of one would be lost beside the large ones of the other.
+        """
         tables = [np.empty((0, 4), np.int64)]
         for buffer, start, stop in spans:
             positions, lengths = self._tables[buffer - FIRST_RUN]
@@ -137,9 +160,13 @@ class CompressedCall:
         return np.concatenate(tables)
 
     def in_residual(self, blocks: Array) -> Array:
-        """Return a table of blocks with their positions in a residual that has only `held`."""
+        """Return a table of blocks with their positions in a residual that has only `held`.
+
+        A GPU allocates only what it encodes, since memory that is never written counts there too.
+        """
         if self.held is None:
             return blocks
+        # The empty range in front catches a block before the first held one, for the check below.
         starts, stops = np.array([(0, 0), *self.held]).T
         index = np.searchsorted(starts, blocks[:, POSITION], side="right") - 1
         if (blocks[:, POSITION] + blocks[:, LENGTH] > stops[index]).any():
@@ -172,6 +199,7 @@ def build(
     opening.agree(builder, Place(layout, rank))
     place = place_of(layout, rank, call)
     if call.kind == "allreduce":
+        # Otherwise a node's chain of NUMA domains would fill and drain for every stage.
         with running_chain.throughout(builder, place.layout):
             _pipeline(builder, place, call, _allreduce_stages(place, call, pacing))
     else:
@@ -181,15 +209,17 @@ def build(
 
 def place_of(layout: NodeLayout, rank: int, call: CompressedCall) -> Place:
     """Return a rank's place among those that encode."""
+    # A single node would sum exactly and encode nothing, so there each rank counts as a node.
     nodes = layout if len(layout.nodes) > 1 else layout.flat
     shortest = MIN_SHARE
     if call.kind == "reduce_scatter":  # the part of each node ends with a padded block
+        # With 8 blocks for each node, that padding adds at most an eighth.
         shortest = max(shortest, 8 * BLOCK * len(nodes.nodes))
     return Place(nodes, rank, max(1, min(nodes.smallest, sum(call.lengths) // shortest)))
 
 
 def encoded_pieces(layout: NodeLayout, rank: int, call: CompressedCall) -> Array:
-    """Return the table of the pieces that a rank encodes. Only there has it a residual."""
+    """Return the table of the pieces that a rank encodes. It needs a residual only for these."""
     place = place_of(layout, rank, call)
     if call.kind == "allreduce":
         shares = [_share(place, spans) for spans in _cut_stages(place, call)]
@@ -200,7 +230,10 @@ def encoded_pieces(layout: NodeLayout, rank: int, call: CompressedCall) -> Array
 
 @functools.lru_cache(maxsize=1024)
 def payload_bytes(layout: NodeLayout, call: CompressedCall) -> int:
-    """Return the bytes of the records that a node encodes."""
+    """Return the bytes of the records that a node encodes.
+
+    They are counted in the real shares, since each piece ends with a padded record.
+    """
     place = place_of(layout, 0, call)
     senders = [place.layout.nodes[0][local_rank] for local_rank in place.rail_ranks]
     pieces = np.concatenate([encoded_pieces(layout, rank, call) for rank in senders])
@@ -215,8 +248,11 @@ def _cut_stages(place: Place, call: CompressedCall) -> list[list[Span]]:
     nodes = len(place.layout.nodes)
     share = ceil_div(sum(call.lengths), place.rails)
     count = ceil_div(share, min(MAX_SHARE, nodes * SHARE_PER_NODE))
+    # Nodes with several ranks have sums to overlap with the transfers. They get more stages than
+    # the cache needs, as long as a share does not become too short.
     if place.layout.largest > 1:
         count = max(count, min(MIN_STAGES, share // max(MIN_SHARE, nodes * BLOCK // 8)))
+    # Stages end at whole blocks of every rail, so that a cut adds no padded record.
     unit = place.rails * BLOCK
     stages: list[list[Span]] = []
     room = 0
@@ -234,16 +270,23 @@ def _cut_stages(place: Place, call: CompressedCall) -> list[list[Span]]:
 
 
 def _share(place: Place, spans: Sequence[Span]) -> list[Span]:
-    """Return the parts of these spans that this rank's rail handles."""
+    """Return the parts of these spans that this rank's rail handles.
+
+    They are the chunks that the node's reduce-scatter leaves with this rank.
+    """
     return [place.rail_part(span, F32_BYTES) for span in spans if place.rail_index is not None]
 
 
 def _block_counts(pieces: Array) -> Array:
+    """Return the blocks of each piece. A short last block takes a whole record too."""
     return (pieces[:, LENGTH] + BLOCK - 1) // BLOCK
 
 
 def _blocks(pieces: Array) -> Array:
-    """Cut a table of pieces into a table of blocks."""
+    """Cut a table of pieces into a table of blocks.
+
+    Records have one size, so any range of this table's rows is a message.
+    """
     counts = _block_counts(pieces)
     in_piece = np.arange(counts.sum()) - np.repeat(counts.cumsum() - counts, counts)
     blocks = np.repeat(pieces, counts, axis=0)
@@ -258,6 +301,8 @@ def _allreduce_stages(place: Place, call: CompressedCall, pacing: Pacing) -> Ite
     nodes = len(place.layout.nodes)
     stages = _cut_stages(place, call)
     groups = len(stages)
+    # Each stage costs a GPU launches and waits. Shares and owners are still those of the CPU's
+    # stages, so the residual stays in place when a run changes its device.
     if pacing.is_for_gpu:
         groups = min(groups, ceil_div(F32_BYTES * sum(call.lengths), pacing.block_bytes))
     for number in range(groups):
@@ -267,6 +312,7 @@ def _allreduce_stages(place: Place, call: CompressedCall, pacing: Pacing) -> Ite
         owners = np.concatenate([np.arange(len(table)) * nodes // len(table) for table in tables])
         # With fewer blocks than nodes, the rails take turns, so that no node owns many.
         owners = (owners + (place.rail_index or 0)) % nodes
+        # Two ranks have no work on a node, so the stages can be cut freely; see SEGMENT_BLOCKS.
         if not pacing.is_for_gpu and place.layout.size <= 2:
             count = ceil_div(len(blocks), SEGMENT_BLOCKS)
             for segment in (split(len(blocks), count, index) for index in range(count)):
@@ -286,6 +332,7 @@ def _chunks(
     for rank in ranks[split(len(ranks), place.rails, rail)]:
         chunk = split(length, place.layout.size, rank)
         start = F32_BYTES * chunk.start
+        # Adjacent chunks are joined, since each span ends with a padded record.
         if spans and spans[-1].stop == start:
             start = spans.pop().start
         spans.append(Span(FIRST_RUN, start, F32_BYTES * chunk.stop))
@@ -296,6 +343,8 @@ def _reduce_scatter(builder: Builder, place: Place, call: CompressedCall) -> Non
     """Sum on the node, reduce along the rails, and hand each rank its chunk."""
     (length,) = call.lengths
     nodes = place.layout.nodes
+    # A rail's chunks lie all over the array. Sorting them by rail would take a copy, or a
+    # collective for each node, so every rank gets the node's whole sum.
     place.on_node(builder, "allreduce", Span(FIRST_RUN, 0, F32_BYTES * length), F32_BYTES)
     by_node = [
         _blocks(call.pieces(_chunks(place, call, ranks, place.rail_index))) for ranks in nodes
@@ -305,11 +354,13 @@ def _reduce_scatter(builder: Builder, place: Place, call: CompressedCall) -> Non
         count = min(count, ceil_div(F32_BYTES * length, builder.pacing.block_bytes))
 
     def stage(index: int) -> _Stage:
+        # A stage has a part for every node, so that all nodes have work in each stage.
         tables = [blocks[split(len(blocks), count, index)] for blocks in by_node]
         owners = np.repeat(range(len(nodes)), list(map(len, tables)))
         return _Stage((), np.concatenate(tables), owners)
 
     _pipeline(builder, place, call, map(stage, range(count)))
+    # Some chunks were decoded by a rank that does not own them.
     if place.local_size > place.rails:
         for rail, local_rank in enumerate(place.rail_ranks):
             for span in _chunks(place, call, nodes[place.node], rail):
@@ -324,13 +375,16 @@ def _pipeline(
 ) -> None:
     """Add the stages, which take turns: one is summed or coded while another's messages travel."""
     rail = place.rail
+    # The stages under way at once. More hide longer transfers, but each needs scratch memory.
     depth = 3 if place.layout.size == 2 else 2
+    # For two nodes one exchange sends as many bytes as two laps, and rounds once, not twice.
     is_exchange = len(place.layout.nodes) == 2 and call.kind == "allreduce"
 
     def turns(index: int, stage: _Stage) -> Iterator[bool]:
         on_node = stage.spans if place.local_size > 1 else ()
         builder.on_node_each("reduce_scatter", on_node, F32_BYTES, place.rail_ranks)
         if rail is None:
+            # A rank on no rail pauses too, so that all ranks of a node order their steps alike.
             yield True
         else:
             records = _Records(builder, rail, call, stage, place.layout.size, index % depth)
@@ -346,12 +400,17 @@ def _pipeline(
         current = starting or active.popleft()
         if next(current, False):
             active.append(current)
+        # NCCL runs a round as one group, which cannot stay open across other steps.
         if builder.pacing.in_rounds:
             builder.wait_for_all()
 
 
 class _RoundPeer(NamedTuple):
-    """The node so far to the right gets the `far` blocks; the one to the left sends the `near`."""
+    """The peers at one distance in a round, and the blocks that travel.
+
+    The node `distance` to the right gets the `far` blocks. The node as far to the left sends its
+    terms of the `near` blocks, which this node keeps.
+    """
 
     distance: int
     far: range
@@ -384,7 +443,11 @@ class _Records:
         self._own = self._scratch("records", len(stage.blocks))
 
     def exchange(self) -> Iterator[bool]:
-        """Swap all records with the other node, and decode the sum of both."""
+        """Swap all records with the other node, and decode the sum of both.
+
+        A node decodes its own records too, and does not use its exact values, so that both nodes
+        get the same bytes.
+        """
         everything = range(len(self._blocks))
         theirs = self._scratch("terms", len(everything))
         if self._is_for_gpu:
@@ -415,6 +478,8 @@ class _Records:
                 ]
             )
 
+        # Received records wait here until their blocks are encoded. So no partial sum is written,
+        # and the gradient and the residual are read once and written once.
         inbox = self._scratch("terms", sum(len(peer.near) for peers in rounds for peer in peers))
         terms: list[Span] = []
         for peers in rounds:
@@ -427,6 +492,8 @@ class _Records:
                 terms.append(term)
             yield True
 
+        # The owner encodes its complete sums, and decodes these records like every other node.
+        # Otherwise it would have other bytes than they.
         complete = range(bounds[1])
         self._code(complete, terms, out=self._own)
         for peers in reversed(rounds if self._call.kind == "allreduce" else []):
@@ -434,6 +501,7 @@ class _Records:
                 self._builder.wait_for(self._own)
             for distance, far, near in peers:
                 self._transfer(-distance, near, self._part(self._own, far))
+            # A CPU decodes what it has while the round travels; a GPU all at once, in the end.
             if not self._is_for_gpu:
                 self._code(complete, [self._own])
             complete = range(0 if self._is_for_gpu else complete.stop, peers[-1].far.stop)
@@ -443,7 +511,7 @@ class _Records:
     def _transfer(
         self, distance: int, blocks: range, inbox: Span, terms: list[Span] | None = None
     ) -> None:
-        """Send the records of some blocks so far to the right, and receive from as far to the left.
+        """Send the records of some blocks `distance` to the right, and receive from the left.
 
         terms: are added while the blocks are encoded; None if the records exist.
         """
@@ -452,11 +520,13 @@ class _Records:
             if received:
                 self._builder.receive(self._rail.peer(-distance), self._part(inbox, received))
             if sent:
+                # Each message is encoded just before it starts, while the earlier ones travel.
                 if terms is not None:
                     self._code(sent, terms, out=self._own)
                 self._builder.send(self._rail.peer(distance), self._part(self._own, sent))
 
     def _messages(self, blocks: range) -> list[range]:
+        """Cut blocks into messages of whole records, so that each can be coded by itself."""
         longest = max(1, self._builder.pacing.segment_bytes // self._record_bytes)
         count = ceil_div(len(blocks), longest)
         return [blocks[split(len(blocks), count, index)] for index in range(count)]
@@ -464,7 +534,8 @@ class _Records:
     def _code(self, blocks: range, terms: Sequence[Span], out: Span | None = None) -> None:
         """Add the steps that encode some blocks into `out`, or decode them without one.
 
-        Terms and `out` begin with the record of block 0. A step ends where a term or a run ends.
+        Terms and `out` begin with the record of block 0. A step ends where a term or a run ends,
+        since a kernel takes one array, and adds the same terms to all its blocks.
         """
         ends = [term.nbytes // self._record_bytes for term in terms]
         buffers = self._blocks[blocks.start : blocks.stop, BUFFER]
@@ -479,16 +550,24 @@ class _Records:
             )
 
     def _part(self, records: Span, blocks: range) -> Span:
+        """Return the records of some blocks. All have one size, so they need no offsets."""
         return records.elements(slice(blocks.start, blocks.stop), self._record_bytes)
 
     def _scratch(self, name: str, blocks: int) -> Span:
+        """Return room for records, which later stages of this slot reuse.
+
+        So the scratch memory does not grow with the bucket; see also SCRATCH_MULTIPLE.
+        """
         nbytes = blocks * self._record_bytes
         region = self._builder.scratch((name, self._slot), round_up(nbytes, SCRATCH_MULTIPLE))
         return region.at(0, nbytes)
 
 
 def _joined(blocks: Array) -> tuple[Span, Array]:
-    """Return the span that holds some blocks of a run, and their pieces as `Code` has them."""
+    """Return the span that holds some blocks of a run, and their pieces as `Code` has them.
+
+    Consecutive whole blocks become one piece, so that a plan keeps no row for each block.
+    """
     buffers, offsets, positions, lengths = blocks.T
     continues = (
         (np.diff(offsets) == BLOCK) & (np.diff(positions) == BLOCK) & (lengths[:-1] == BLOCK)

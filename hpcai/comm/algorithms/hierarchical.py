@@ -10,6 +10,10 @@ on every node only the rail is left.
 
 On a fast fabric the node's work takes as long as the rails', so the two overlap (columns.py).
 
+To *fold* is to reduce elementwise, and to *spread* is to copy the rails' results to all ranks of a
+node. A long array is worked on in *blocks*. A rail cuts its part of a block into a *chunk* for each
+node, and the same chunk of all rails is a *column*. To *widen* is to turn 16-bit floats into f32.
+
 Source: the two-level scheme of Jia et al., arXiv:1807.11205, with reduce-scatter and all-gather in
     place of its master rank.
 """
@@ -61,11 +65,14 @@ SHORT_OFFER_BYTES = 8 << 20
 class RailAlgorithm(Protocol):
     """The collectives along one rail, which ring.py and halving.py implement.
 
-    With `node`, they have it sum each chunk before its first use, and spread each result.
+    Given a `node`, they make the node sum each chunk before its first use, and spread each result.
     """
 
     def column_count(self, nodes: int) -> int:
-        """Return in how many parts a node sums or spreads, at least."""
+        """Return in how many parts a node sums or spreads, at least.
+
+        `Place.node_side` needs it to tell whether a column is long enough for overlap to pay.
+        """
 
     def reduce_scatter(
         self,
@@ -103,7 +110,10 @@ class RailAlgorithm(Protocol):
 
 
 def short_offer_bytes(parts: int) -> int:
-    """Return the largest offer of `parts` pieces that is staged through shared segments."""
+    """Return the largest offer of `parts` pieces that is staged through shared segments.
+
+    Beyond it, cross-memory attach saves more by its single copy than its system calls cost.
+    """
     return min(SHORT_PIECE_BYTES * parts, SHORT_OFFER_BYTES)
 
 
@@ -127,20 +137,27 @@ class Place:
 
     @property
     def rail(self) -> Rail | None:
-        """This rank's rail; None if it is on none."""
+        """This rank's rail; None if it is on none, as when its node has more ranks than rails."""
         if self.rail_index is None:
             return None
         return Rail([ranks[self.local_rank] for ranks in self.layout.nodes], self.node)
 
     @property
     def followed_rail(self) -> Rail:
-        """This rank's rail. If it is on none, the first, whose steps it takes with empty chunks."""
+        """This rank's rail, or else the first, whose steps it then takes with empty chunks.
+
+        The node's collectives lie between a rail's steps, and all its ranks must join them.
+        """
         return self.rail or Rail([ranks[0] for ranks in self.layout.nodes], self.node)
 
     def node_side(
         self, builder: Builder, nbytes: int, rail_algorithm: RailAlgorithm
     ) -> NodeSide | None:
-        """Return what overlaps the node's work on so many bytes; None where that does not pay."""
+        """Return what overlaps the node's work on so many bytes; None where that does not pay.
+
+        Each column costs the node a barrier, so short ones are not worth it. The answer depends on
+        the layout and not on this node, since all rails must cut their messages alike.
+        """
         layout = self.layout
         pacing = builder.pacing
         shortest: float = pacing.column_bytes
@@ -164,6 +181,7 @@ class Place:
 
         owners: the local ranks that own a chunk; by default all.
         """
+        # A rank that is alone on its node has no shared memory, and nothing to exchange.
         if self.local_size > 1:
             builder.on_node(kind, span, itemsize, owners or range(self.local_size), root)
 
@@ -192,16 +210,25 @@ class Place:
     def reduce_to_rails(
         self, builder: Builder, span: Span, itemsize: int, divisor: int = 1
     ) -> None:
-        """Leave the rank of each rail with its part of the span, folded over the node."""
+        """Leave the rank of each rail with its part of the span, folded over the node.
+
+        Only the sum then crosses the network, so the traffic does not grow with a node's ranks.
+        """
         if self.local_size > 1:
             builder.on_node("reduce_scatter", span, itemsize, self.rail_ranks, 0, divisor=divisor)
 
     def spread(self, builder: Builder, span: Span, itemsize: int) -> None:
-        """Copy each rail's part of the span to all ranks of the node."""
+        """Copy each rail's part of the span to all ranks of the node.
+
+        So each result enters a node once, however many ranks need it.
+        """
         self.on_node(builder, "allgather", span, itemsize, self.rail_ranks)
 
     def rail_part(self, span: Span, itemsize: int) -> Span:
-        """Return the part of the span that this rank's rail handles; empty without a rail."""
+        """Return the part of the span that this rank's rail handles; empty without a rail.
+
+        The builder drops steps on empty spans, so ranks on no rail can run the same code.
+        """
         if self.rail_index is None:
             return span.at(0, 0)
         part = split(span.nbytes // itemsize, self.rails, self.rail_index)
@@ -225,6 +252,8 @@ def allreduce(builder: Builder, place: Place, call: Call, rail_algorithm: RailAl
 
     def add_block(block: Span) -> None:
         sums = block
+        # Sums on the node and in a ring need f32. to_owners widens by itself, so a rank that is
+        # alone on its node skips this copy.
         if call.widens and (place.local_size > 1 or not sends_16_bits):
             longest_block = ceil_div(call.length, block_count)
             as_f32 = builder.scratch("block", longest_block * call.fold_itemsize)
@@ -240,6 +269,7 @@ def allreduce(builder: Builder, place: Place, call: Call, rail_algorithm: RailAl
         own_part = place.rail_part(block, call.itemsize)
         results = own_part.cut(nodes, call.itemsize)
         if sends_16_bits:
+            # Round the node's sums, so that they travel as 16 bits.
             if sums != block:
                 builder.copy(own_part, place.rail_part(sums, call.fold_itemsize))
             to_owners.reduce_scatter(builder, rail, results, call.divisor // node_divisor)
@@ -248,6 +278,7 @@ def allreduce(builder: Builder, place: Place, call: Call, rail_algorithm: RailAl
             chunks = place.rail_part(sums, call.fold_itemsize).cut(nodes, call.fold_itemsize)
             rail_algorithm.allreduce(builder, rail, call, chunks, results, node)
 
+    # Otherwise a node's chain of NUMA domains would fill and drain for every step.
     with running_chain.throughout(builder, place.layout):
         for index, block in enumerate(blocks):
             add_block(block)
@@ -260,18 +291,27 @@ def allreduce(builder: Builder, place: Place, call: Call, rail_algorithm: RailAl
 
 
 def _block_bytes(place: Place, call: Call) -> int:
-    """Return the longest block of an all-reduce."""
+    """Return the longest block of an all-reduce.
+
+    Blocks keep the data in the cache; see BYTES_PER_PEER. They also decide the order of the sums,
+    so they depend only on the layout and the call.
+    """
     nodes = len(place.layout.nodes)
     block_bytes = BYTES_PER_PEER * nodes * place.rails
     if nodes == 2 and place.layout.largest > 1:
         block_bytes //= 4  # a finer pipeline; on two nodes the blocks change no sum
     if place.layout.largest == 1 and to_owners.serves(place.layout, call):
-        return 2 * block_bytes  # it counts f32, and here no block is widened
+        return 2 * block_bytes  # the caller counts f32, but here no block is widened
+    # A widened block passes through scratch memory, which must not grow with the nodes.
     return min(block_bytes, BLOCK_BYTES) if call.widens else block_bytes
 
 
 def _node_divisor(place: Place, call: Call) -> int:
-    """Return the factor of a mean's divisor by which each node divides before it rounds."""
+    """Return the factor of a mean's divisor by which each node divides before it rounds.
+
+    A node's sum of f16 could overflow when it is rounded, although the mean fits. Sums that stay in
+    f32 are divided once, at the end.
+    """
     if not to_owners.serves(place.layout, call):
         return 1
     return to_owners.partial_divisor(call.divisor, place.layout.largest)
@@ -315,6 +355,8 @@ def reduce_scatter(
     if side is not None and _needs_no_table(place, call, rail_algorithm):
         _reduce_scatter_from_array(builder, place, call, side)
         return
+    # The caller's chunks are in the order of the ranks, but a rail needs one adjacent part for each
+    # node. So they are sorted into a table first.
     for table in _tables(builder, place, call):
         side = place.node_side(builder, table.span.nbytes, rail_algorithm)
         if side is not None and not sends_16_bits:
@@ -332,6 +374,8 @@ def reduce_scatter(
                 _reduce_rounded(builder, rail, table.row(), call.divisor // node_divisor)
             elif rail is not None:
                 rail_algorithm.reduce_scatter(builder, rail, call, table.row())
+        # If every rank is on a rail, its cell is its own piece. Otherwise the rails hold the pieces
+        # of other ranks, and must hand them out.
         if rail is not None and place.local_size == place.rails:
             slot = table.row()[place.node]
         else:
@@ -345,12 +389,19 @@ def reduce_scatter(
 
 
 def _needs_no_table(place: Place, call: Call, rail_algorithm: RailAlgorithm) -> bool:
-    """Return whether each rank's chunk is a rail's as it lies. Only a ring's may lie apart."""
+    """Return whether the rails can work on the ranks' chunks where these lie in the array.
+
+    Every rank must be on a rail, and nothing be widened. Only the ring sends single chunks; halving
+    sends several in one message, so they must be adjacent.
+    """
     return rail_algorithm is ring and place.rails == place.layout.largest and not call.widens
 
 
 def _reduce_scatter_from_array(builder: Builder, place: Place, call: Call, node: NodeSide) -> None:
-    """Sum each column from the array into scratch memory, and reduce it there along the rail."""
+    """Sum each column from the array into scratch memory, and reduce it there along the rail.
+
+    That saves the copy into a table. The blocks limit the scratch memory to BLOCK_BYTES.
+    """
     whole = ChunkGrid.by_rank(call.array, call.itemsize, place.layout)
     blocks = ceil_div(whole.longest * len(place.layout.nodes), BLOCK_BYTES)
     longest = ceil_div(whole.longest // call.itemsize, blocks) * call.itemsize
@@ -368,7 +419,10 @@ def _reduce_scatter_from_array(builder: Builder, place: Place, call: Call, node:
 
 
 def _reduce_rounded(builder: Builder, rail: Rail, cells: Sequence[Span], divisor: int) -> None:
-    """Reduce-scatter adjacent cells of f32 along the rail, rounded to 16 bits."""
+    """Reduce-scatter adjacent cells of f32 along the rail, rounded to 16 bits.
+
+    That halves the bytes. The own result is widened again, since the caller reads it as f32.
+    """
     row = cells[0]._replace(stop=cells[-1].stop)
     rounded = builder.scratch("rounded", row.nbytes // 2)
     chunks = [rounded.at((cell.start - row.start) // 2, cell.nbytes // 2) for cell in cells]
@@ -380,6 +434,7 @@ def _reduce_rounded(builder: Builder, rail: Rail, cells: Sequence[Span], divisor
 def allgather(builder: Builder, place: Place, call: Call, rail_algorithm: RailAlgorithm) -> None:
     """Hand the node's chunks to the rails, all-gather along them and on the node, sort by rank."""
     rail = place.rail
+    # With one rank on each node, the chunks already lie in the order of the rail.
     if rail is not None and place.layout.largest == 1:
         rail_algorithm.allgather(builder, rail, call, call.array.cut(rail.size, call.itemsize))
         return
@@ -398,6 +453,8 @@ def allgather(builder: Builder, place: Place, call: Call, rail_algorithm: RailAl
         return
     for table in _tables(builder, place, call):
         piece = table.own_piece()
+        # If every rank is on a rail, its piece is its cell. Otherwise the node first collects its
+        # pieces, so that the rails can share them.
         if place.local_size == place.rails:
             builder.copy(table.row()[place.node].at(0, piece.nbytes), piece)
         else:
@@ -423,6 +480,9 @@ class ChunkTable:
     Every rank has a slot of equal length. The slots of a node, one after the other, are cut into
     one cell for each rail.
 
+    A row is contiguous, so the node's reduce-scatter gives each rail its row, and a rail's
+    algorithm finds a chunk for each node in it, in whatever order the ranks lie on the nodes.
+
     Attributes:
         span: the whole table.
         of_node: other scratch memory, for the cells of this node side by side.
@@ -433,6 +493,8 @@ class ChunkTable:
         self.pieces = pieces
         self._place = place
         self._itemsize = itemsize
+        # Rounded up, so that all rows have one length even if the rails do not divide a node's
+        # slots.
         self._cell_lengths = [
             ceil_div(len(ranks) * pieces.length, place.rails) for ranks in place.layout.nodes
         ]
@@ -443,7 +505,7 @@ class ChunkTable:
         self.of_node = builder.scratch("node", node_bytes)
 
     def row(self) -> list[Span]:
-        """Return the cells of this rank's rail."""
+        """Return the cells of this rank's rail, which are the chunks for the rail's algorithm."""
         row = self._place.rail_part(self.span, self._itemsize)
         return [
             row.elements(slice(start, stop), self._itemsize)
@@ -451,28 +513,29 @@ class ChunkTable:
         ]
 
     def grid(self) -> ChunkGrid:
-        """Return the cells of all rails."""
+        """Return the cells of all rails, which the node needs to work column by column."""
         edges = np.arange(self._place.rails)[:, None] * self._columns[-1] + self._columns
         return ChunkGrid(self.span, self._itemsize, edges[:, :-1], edges[:, 1:])
 
     def own_slot(self) -> Span:
-        """Return this rank's slot in `of_node`."""
+        """Return this rank's slot in `of_node`. There it is contiguous, unlike in the table."""
         return self.of_node.at(self._place.local_rank * self.slot_bytes, self.slot_bytes)
 
     def own_piece(self) -> Span:
         """Return this rank's piece in the array."""
         pieces = self.pieces
         chunk = split(pieces.array.nbytes // pieces.itemsize, pieces.parts, self._place.rank)
+        # Chunks differ in length by one, so a shorter chunk's last piece is short, or empty.
         start = min(chunk.start + pieces.offset, chunk.stop)
         stop = min(start + pieces.length, chunk.stop)
         return pieces.array.elements(slice(start, stop), pieces.itemsize)
 
     def packs(self, node: int) -> list[Pack]:
-        """Return the steps that copy the pieces of a node's ranks into the table."""
+        """Return the steps that copy a node's pieces into the table: one column, for overlap."""
         return packs_of_ranks(self._place.layout.nodes[node], self.pieces, self._slots(node))
 
     def unpacks(self, node: int) -> list[Pack]:
-        """Return the steps that copy them back. This rank's own piece is in place."""
+        """Return the steps that copy a node's pieces back. This rank's own piece is in place."""
         ranks = self._place.layout.nodes[node]
         slots = self._slots(node)
         if node != self._place.node:
@@ -483,13 +546,20 @@ class ChunkTable:
         return before + packs_of_ranks(ranks[own + 1 :], self.pieces, slots, unpacks=True)
 
     def _slots(self, node: int) -> Slots:
-        """Return the slots of a node's ranks."""
+        """Return the slots of a node's ranks.
+
+        They run down the node's column, so the pitch from one cell to the next is a whole row.
+        """
         column = self.span._replace(start=self.span.start + self._columns[node] * self._itemsize)
         return Slots(column, self._itemsize, self._cell_lengths[node], pitch=self._columns[-1])
 
 
 def _tables(builder: Builder, place: Place, call: Call) -> Iterator[ChunkTable]:
-    """Yield a table for each block of a reduce-scatter or all-gather."""
+    """Yield a table for each block of a reduce-scatter or all-gather.
+
+    A block has a piece of every rank's chunk, so that all nodes have work in it. Blocks keep the
+    scratch memory from growing with the array.
+    """
     size = place.layout.size
     longest_chunk = ceil_div(call.length, size)
     block_bytes = builder.pacing.block_bytes or BLOCK_BYTES

@@ -9,6 +9,9 @@ steps position c holds the whole sum. In the all-gather lap the chunks go round 
 copied, so all ranks get the same bytes. Chunks travel in segments: a rank folds and forwards one
 while the next are in flight. Meanwhile its node may sum or spread another (columns.py).
 
+A *rail* is one rank of each node, and a rank's *position* is its node's index. To *fold* is to
+reduce elementwise. A node *spreads* a result by copying it to all its ranks.
+
 Source: Patarasuk & Yuan, JPDC 69(2), 2009, doi:10.1016/j.jpdc.2008.09.002.
 """
 
@@ -54,13 +57,17 @@ def stream(
 
     meanwhile(i): adds steps once segment i has started, before arrival i - window + 1 is folded.
     """
+    # A segment that is folded cannot land in its target, which holds this rank's own values. So
+    # each one in flight needs a buffer.
     longest = max((arrival.target.nbytes for arrival in arrivals if arrival.folds), default=0)
     buffers = [builder.scratch(("segment", index), longest) for index in range(window)]
 
     def receive_buffer(i: int) -> Span:
+        # A segment that is only stored lands in its target, which saves a copy.
         target = arrivals[i].target
         return buffers[i % window].at(0, target.nbytes) if arrivals[i].folds else target
 
+    # The last window - 1 turns start nothing, and fold the segments that are still in flight.
     for start_index in range(max(len(outgoing), len(arrivals), 1) + window - 1):
         if start_index < len(arrivals):
             builder.receive(source, receive_buffer(start_index))
@@ -76,7 +83,10 @@ def stream(
 
 
 def column_count(nodes: int) -> int:
-    """Return in how many parts a node sums or spreads, at least."""
+    """Return in how many parts a node sums or spreads, at least.
+
+    The ring needs one chunk in each of its steps, so the node can work chunk by chunk.
+    """
     return nodes
 
 
@@ -84,13 +94,17 @@ def reduce_scatter(
     builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span], node: NodeSide | None = None
 ) -> None:
     """Leave position c with the fold of chunk c."""
+    # The same lap as an all-reduce's first, so both fold in the same order.
     _laps(builder, rail, call, folded=chunks, copied=None, node=node)
 
 
 def allgather(
     builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span], node: NodeSide | None = None
 ) -> None:
-    """Copy chunk c from position c to all."""
+    """Copy chunk c from position c to all.
+
+    Each rank forwards what it has just received, so every link carries each chunk once.
+    """
     _laps(builder, rail, call, folded=None, copied=chunks, node=node)
 
 
@@ -104,7 +118,8 @@ def allreduce(
 ) -> None:
     """Fold the chunks, and leave all ranks with the results.
 
-    `results` are the same spans as `chunks`, or spans of 16-bit floats.
+    `results` are the same spans as `chunks`, or spans of 16-bit floats. A complete sum is rounded
+    by its owner, so the second lap sends half the bytes, and all ranks get the same bits.
     """
     _laps(builder, rail, call, folded=chunks, copied=results, node=node)
 
@@ -126,8 +141,11 @@ def _laps(
     longest = max(chunk.nbytes for chunk in folded or copied or ())
     if node is not None:  # all rails cut alike
         longest = (node.summed if folded else node.gathered).longest
+    # Short segments let a rank fold or forward early. An all-gather of two nodes does neither, so
+    # it takes long messages, and fewer handshakes.
     is_only_stored = folded is None and rail.size == 2 and node is None
     segment_bytes = builder.pacing.longest_copy if is_only_stored else builder.pacing.segment_bytes
+    # All chunks get the same count, so that an index says which chunk a segment belongs to.
     segments_per_chunk = max(1, ceil_div(longest, segment_bytes))
 
     def segments(chunks: Sequence[Span], behind: int) -> list[Span]:
@@ -142,12 +160,14 @@ def _laps(
             outgoing += segments(folded, step)
         for step in range(2, rail.size):
             arrivals += [Arrival(segment, folds=True) for segment in segments(folded, step)]
+        # The own chunk arrives last. Only its sum is complete, so only it is divided and rounded.
         for segment, result in zip(segments(folded, 0), segments(copied or folded, 0), strict=True):
             arrivals.append(Arrival(segment, folds=True, divisor=call.divisor, result=result))
     if copied is not None:
         for step in range(1, rail.size):
             outgoing += segments(copied, step - 1)
             arrivals += map(Arrival, segments(copied, step))
+    # A segment is forwarded one chunk after it has arrived. A longer window would send it before.
     window = min(segments_per_chunk, builder.pacing.depth)
     if node is None:
         stream(builder, rail.peer(1), outgoing, rail.peer(-1), arrivals, window)
@@ -162,6 +182,8 @@ def _laps(
         return Column(range(chunk, chunk + 1), segment, segments_per_chunk)
 
     def meanwhile(index: int) -> None:
+        # The node sums a column just before the rail sends it or folds into it, and spreads a
+        # result once it is on its way. So the node works while messages travel.
         arrival = index - window + 1
         if folded and index + 1 < segments_per_chunk:
             node.sum(column(index + 1))
@@ -175,6 +197,7 @@ def _laps(
     if folded:
         node.sum(column(0))
     stream(builder, rail.peer(1), outgoing, rail.peer(-1), arrivals, window, meanwhile)
+    # The last chunk is forwarded to nobody. It is spread once the next block's messages travel.
     for index in range(segments_per_chunk if copied else 0):
         node.spread_later(column(len(outgoing) + index))
 
@@ -182,6 +205,7 @@ def _laps(
 def broadcast(builder: Builder, rail: Rail, span: Span, root: int) -> None:
     """Copy the span from position `root` to all, along a pipelined chain."""
     distance = (rail.position - root) % rail.size
+    # Segments keep all links of the chain busy. Two nodes forward nothing, and need none.
     segments = builder.segments(span) if rail.size > 2 else builder.copies(span)
     depth = builder.pacing.depth
     # A rank receives segment `step` while it forwards the one from depth - 1 steps earlier.

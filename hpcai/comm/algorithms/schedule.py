@@ -4,6 +4,13 @@ A rank runs its steps in order. `Send` and `Receive` only start a message, and a
 it, so folds overlap with transfers. Algorithms write no waits: the `Builder` puts one before each
 step that needs the bytes of a message in flight. The executors (comm/executors) run schedules, and
 counter.py counts them.
+
+Since a schedule is data, CPUs and GPUs share each algorithm, and tests can check 1,000 nodes on one
+core. Steps name buffers by number, so one schedule serves every call of the same size.
+
+To *fold* is to reduce elementwise. The *opening* is the steps up to `Check`, in which the ranks
+compare the *digest*, a hash of their call. A *chunk* is one rank's or node's part of an array, and
+a *segment* is as much as one message carries.
 """
 
 from __future__ import annotations
@@ -26,7 +33,10 @@ SOURCE = 2  # the input of an out-of-place call
 FIRST_RUN = 2
 
 MAX_IN_FLIGHT = 64
-"""The number of slots for messages in flight."""
+"""The number of slots for messages in flight.
+
+The native executor has one bit for each in a 64-bit word.
+"""
 
 CACHE_LINE = 64
 
@@ -48,25 +58,34 @@ class Span(NamedTuple):
         return Span(self.buffer, self.start + offset, self.start + offset + nbytes)
 
     def elements(self, where: slice, itemsize: int) -> Span:
-        """Return a slice of the span's elements."""
+        """Return a slice of the span's elements.
+
+        Spans count bytes, but a cut must not fall within an element.
+        """
         start = self.start + where.start * itemsize
         stop = self.start + where.stop * itemsize
         return Span(self.buffer, start, stop)
 
     def cut(self, parts: int, itemsize: int) -> list[Span]:
-        """Cut the span's elements into parts, as `split` does."""
+        """Cut the span's elements into parts, as `split` does.
+
+        Sender and receiver cut by this one rule, so their messages have equal lengths.
+        """
         count = self.nbytes // itemsize
         return [self.elements(split(count, parts, part), itemsize) for part in range(parts)]
 
     def overlaps(self, other: Span) -> bool:
-        """Return whether two spans, neither of which is empty, have a byte in common."""
+        """Return whether two spans, neither of which is empty, have a byte in common.
+
+        The `Builder` derives all waits from this test.
+        """
         return self.start < other.stop and other.start < self.stop and self.buffer == other.buffer
 
 
 DIGEST = Span(SCRATCH, CACHE_LINE - 8, CACHE_LINE)
 """Holds the digest of the call when a schedule starts, and 0 once ranks are known to differ.
 
-A short array follows it.
+It ends a cache line, so that a short array behind it is aligned, and one message carries both.
 """
 
 
@@ -82,6 +101,8 @@ class Receive(NamedTuple):
     """Start to receive.
 
     Before the `Check` the message may be shorter than the span; afterwards it is as long.
+
+    Until then the peer may be in another call, so the span has room for any call's message.
     """
 
     slot: int
@@ -130,6 +151,8 @@ class Code(NamedTuple):
     With `out`: out = the records of values + residual + terms, and the residual keeps the error.
     Without: values = the sum of one or two terms / divisor.
 
+    Coding is a step so that it overlaps with transfers, and needs no copy of the gradient.
+
     pieces: the parts of `values` on which it works, as for `wire.table`.
     """
 
@@ -145,7 +168,7 @@ class Code(NamedTuple):
         return 4 * int(self.pieces[:, -1].sum())  # the last column is the length
 
     def table(self) -> Array:
-        """Return its operands for the kernels."""
+        """Return the pieces and the terms as one array, which a kernel on a GPU can read too."""
         return wire.table(self.pieces, [term.start for term in self.terms])
 
 
@@ -190,7 +213,8 @@ class Slots(NamedTuple):
 class Pack(NamedTuple):
     """Copy pieces into their slots, or back if `unpacks`.
 
-    One step serves all ranks of a node, however many they are.
+    One step serves all ranks of a node. With a step for each rank, a block of a reduce-scatter
+    would have 16,384 steps on 128 nodes of 128 ranks.
     """
 
     pieces: ChunkPieces
@@ -203,7 +227,10 @@ class Pack(NamedTuple):
         return len(self.pieces.chunks) * self.pieces.length * self.slots.itemsize
 
     def copies(self) -> Iterator[Copy]:
-        """Yield the copies of which it consists: one for each cell that a piece touches."""
+        """Yield the step's copies: one for each cell that a piece touches.
+
+        Cells lie apart, one in each rail's row of a table, so a piece is cut where a cell ends.
+        """
         pieces = self.pieces
         slots = self.slots
         for slot, number in enumerate(pieces.chunks, slots.first):
@@ -225,7 +252,10 @@ class Pack(NamedTuple):
 def packs_of_ranks(
     ranks: Sequence[int], pieces: ChunkPieces, slots: Slots, unpacks: bool = False
 ) -> list[Pack]:
-    """Return the `Pack`s for the chunks of a list of ranks, which replaces `pieces.chunks`."""
+    """Return the `Pack`s for the chunks of a list of ranks, which replaces `pieces.chunks`.
+
+    A `Pack` takes a range, so ranks that follow no single rule need several.
+    """
     return [
         Pack(pieces._replace(chunks=run), slots._replace(first=slots.first + index), unpacks)
         for index, run in rank_lists.runs(ranks)
@@ -288,6 +318,8 @@ def piece_table(rank: Any, offset: Any, buffer: Any, start: Any, nbytes: Any) ->
     """Return a row for each piece that is not empty.
 
     The arguments are integers or arrays, which are broadcast.
+
+    A table in place of objects keeps Python from looping over all ranks.
     """
     columns = (rank, offset, buffer, start, nbytes)
     table = np.empty((*np.broadcast(*columns).shape, len(columns)), np.int64)
@@ -337,7 +369,8 @@ class Compare(NamedTuple):
 class Check(NamedTuple):
     """End the call with a mismatch if DIGEST is 0.
 
-    No earlier step writes the array, unless it has compared all ranks' calls.
+    No earlier step writes the array, unless it has compared all ranks' calls. So a mismatch leaves
+    the caller's values unchanged.
     """
 
 
@@ -451,7 +484,10 @@ class Rail(NamedTuple):
         return len(self.ranks)
 
     def peer(self, distance: int) -> int:
-        """Return the rank that is `distance` places to the right, around the ring."""
+        """Return the rank that is `distance` places to the right, around the ring.
+
+        Algorithms count in distances, so that the same code serves every position.
+        """
         return self.ranks[(self.position + distance) % len(self.ranks)]
 
 
@@ -471,7 +507,9 @@ class Builder:
     def scratch(self, name: object, nbytes: int) -> Span:
         """Return scratch memory.
 
-        Requests with the same name share it if it is long enough. The first one follows DIGEST.
+        Requests with the same name share it if it is long enough, so that the memory does not grow
+        with the number of blocks. The builder's waits make that reuse safe. The first region
+        follows DIGEST.
         """
         region = self._regions.get(name)
         if region is None or region.nbytes < nbytes:
@@ -483,8 +521,9 @@ class Builder:
     def send(self, peer: int, span: Span, may_grow: bool = False) -> None:
         """Start to send one message. may_grow: whether the executor may stretch it.
 
-        A long one starts before a receive from the same peer that was just added. That receive
-        would let the peer's bytes flow, and over TCP this handshake would wait behind them all.
+        A long send is moved before a receive from the same peer that was just added. That receive
+        would let the peer's bytes flow, and over TCP the answer to the send's handshake would wait
+        behind them all. An exchange would then take twice as long.
         """
         if span.nbytes:
             self._before_reading(span)
@@ -496,12 +535,13 @@ class Builder:
 
     def receive(self, peer: int, span: Span) -> None:
         """Start to receive one message."""
+        # The sender drops an empty message too, so both ends stay matched.
         if span.nbytes:
             self._before_writing(span)
             self._start(Receive, peer, span)
 
     def fold(self, out: Span, left: Span, right: Span, divisor: int = 1) -> None:
-        """Add a `Fold`."""
+        """Add a `Fold`, after waits for only those messages that touch its spans."""
         if out.nbytes:
             self._before_reading(left)
             self._before_reading(right)
@@ -509,7 +549,10 @@ class Builder:
             self.steps.append(Fold(out, left, right, divisor))
 
     def copy(self, out: Span, source: Span) -> None:
-        """Add a `Copy`, unless the bytes are in place."""
+        """Add a `Copy`, unless the bytes are in place.
+
+        So an algorithm can always copy its result, and pays only if that must move or be rounded.
+        """
         if out.nbytes and out != source:
             self._before_reading(source)
             self._before_writing(out)
@@ -518,7 +561,8 @@ class Builder:
     def move(self, out: Span, source: Span) -> None:
         """As `copy`, for a source that no later step reads.
 
-        If it was folded right before the `Check`, that fold follows the `Check` and writes `out`.
+        If the source was folded right before the `Check`, that fold moves behind the `Check`, where
+        it may write `out` itself. That saves a short all-reduce a copy.
         """
         match self.steps[-2:]:
             case [Fold() as fold, Check()] if fold.out == source and out.nbytes == source.nbytes:
@@ -527,7 +571,7 @@ class Builder:
                 self.copy(out, source)
 
     def code(self, step: Code) -> None:
-        """Add a `Code`. No message touches its values."""
+        """Add a `Code`. Only records travel, so its f32 values need no wait."""
         for term in step.terms:
             self._before_reading(term)
         if step.out is not None:
@@ -535,7 +579,7 @@ class Builder:
         self.steps.append(step)
 
     def pack(self, pieces: ChunkPieces, slots: Slots, unpacks: bool = False) -> None:
-        """Add a `Pack`."""
+        """Add a `Pack`. It waits for whole spans, since its single copies are never listed here."""
         if pieces.chunks and pieces.length:
             self._before_reading(slots.span if unpacks else pieces.array)
             self._before_writing(pieces.array if unpacks else slots.span)
@@ -544,11 +588,11 @@ class Builder:
     def pack_ranks(
         self, ranks: Sequence[int], pieces: ChunkPieces, slots: Slots, unpacks: bool = False
     ) -> None:
-        """Add `packs_of_ranks`."""
+        """Add the `Pack`s for the chunks of a list of ranks; see `packs_of_ranks`."""
         self.pack_all(packs_of_ranks(ranks, pieces, slots, unpacks))
 
     def pack_all(self, packs: Sequence[Pack]) -> None:
-        """Add some `Pack`s."""
+        """Add `Pack`s that were made elsewhere, each with its waits."""
         for step in packs:
             self.pack(*step)
 
@@ -562,7 +606,11 @@ class Builder:
         out: Span | None = None,
         divisor: int = 1,
     ) -> None:
-        """Add an `OnNode`. Messages end before it, unless the executor moves them meanwhile."""
+        """Add an `OnNode`. Messages end before it, unless the executor moves them meanwhile.
+
+        MPI moves a message only while it is polled. If ranks stood at their nodes' barriers with
+        messages in flight, two rails could wait for each other.
+        """
         if self.pacing.overlaps and out is None:
             self._before_writing(span)
         else:
@@ -572,7 +620,10 @@ class Builder:
     def on_node_each(
         self, kind: str, spans: Sequence[Span], itemsize: int, owners: Sequence[int]
     ) -> None:
-        """Add an `OnNode` for each of some disjoint spans, which no message touches."""
+        """Add an `OnNode` for each of some disjoint spans, which no message touches.
+
+        The later steps are marked as joining the first, so that GPUs synchronize once for all.
+        """
         for index, span in enumerate(spans):
             if index:
                 self.steps.append(OnNode(kind, span, itemsize, owners, 0, joins=True))
@@ -580,24 +631,30 @@ class Builder:
                 self.on_node(kind, span, itemsize, owners, 0)
 
     def fetch(self, step: Fetch) -> None:
-        """Add a `Fetch`, after all messages have ended."""
+        """Add a `Fetch`, after all messages have ended.
+
+        No executor moves messages during a `Fetch`; see `on_node` for the deadlock.
+        """
         self.wait_for_all()
         self.steps.append(step)
 
     def compare(self, digest: Span) -> None:
         """Add a `Compare`."""
-        # first, since the send ends while the other message is still on its way
+        # Wait for the own send first: it ends while the peer's message is still on its way.
         self._before_writing(DIGEST)
         self._before_reading(digest)
         self.steps.append(Compare(digest))
 
     def check(self) -> None:
-        """Add the `Check`."""
+        """Add the `Check`. The call may end there, so no message may be left in flight."""
         self.wait_for_all()
         self.steps.append(Check())
 
     def wait_for(self, span: Span, only_reads: bool = False) -> None:
-        """End the messages in flight that touch a span, or only those that a reader must await."""
+        """End the messages in flight that touch a span, or only those that a reader must await.
+
+        It is for callers that append steps themselves, or that must place a wait early.
+        """
         if only_reads:
             self._before_reading(span)
         else:
@@ -605,27 +662,34 @@ class Builder:
 
     def wait_for_all(self) -> None:
         """End all messages in flight."""
+        # A copy of the list, from which `_wait` removes.
         for message in list(self._in_flight):
             self._wait(message)
 
     def take_steps(self) -> list[Step]:
-        """End all messages, and remove and return the steps so far. The scratch memory stays."""
+        """End all messages, and remove and return the steps so far. The scratch memory stays.
+
+        node_messages.py uses it to put messages in the place of single steps of another schedule.
+        """
         self.wait_for_all()
         steps = self.steps
         self.steps = []
         return steps
 
     def finish(self, widens: bool) -> Schedule:
-        """Return the schedule."""
+        """Return the schedule. It ends all messages, since the caller may then reuse its array."""
         self.wait_for_all()
         return Schedule(self.steps, self._scratch_bytes, widens)
 
     def segments(self, span: Span, itemsize: int = 1) -> list[Span]:
-        """Cut a span into messages of about equal length, which are folded or forwarded."""
+        """Cut a span into messages of about equal length, which are folded or forwarded.
+
+        A rank can then fold or forward one message while the next ones travel.
+        """
         return span.cut(ceil_div(span.nbytes, self.pacing.segment_bytes), itemsize)
 
     def copies(self, span: Span, itemsize: int = 1) -> list[Span]:
-        """Cut a span into messages that are only stored."""
+        """Cut a span into messages that are only stored, and long, since each costs a handshake."""
         return span.cut(ceil_div(span.nbytes, self.pacing.longest_copy), itemsize)
 
     def _start(self, action: type[Send] | type[Receive], peer: int, span: Span) -> None:
@@ -637,7 +701,7 @@ class Builder:
         self.steps.append(message)
 
     def _before_reading(self, span: Span) -> None:
-        """Wait for the receives in flight that write into the span."""
+        """Wait for the receives that write into the span. Sends only read it, and may go on."""
         for message in list(self._in_flight):
             if type(message) is Receive and span.overlaps(message.span):
                 self._wait(message)
@@ -649,6 +713,7 @@ class Builder:
                 self._wait(message)
 
     def _wait(self, message: Send | Receive) -> None:
+        """Add the `Await` of a message, whose slot is then free for the next one."""
         self._in_flight.remove(message)
         self._free_slots.append(message.slot)
         self.steps.append(Await(message.slot))
@@ -657,7 +722,7 @@ class Builder:
 def split(n: int, parts: int, index: int) -> slice:
     """Return part `index` of `range(n)`, cut into `parts` slices of nearly equal length.
 
-    The lengths differ by at most one.
+    The lengths differ by at most one. The kernels cut by the same formula, and must agree with it.
 
     >>> [split(10, 4, i) for i in range(4)]
     [slice(0, 2, None), slice(2, 5, None), slice(5, 7, None), slice(7, 10, None)]

@@ -1,4 +1,8 @@
-"""The table of algorithms between nodes, and `build`, which makes a rank's schedule with one."""
+"""The table of algorithms between nodes, and `build`, which makes a rank's schedule with one.
+
+A *rail* is one rank of each node; rails share an array, and send side by side. The *opening* is the
+exchange that begins every schedule, in which the ranks compare their calls (opening.py).
+"""
 
 from __future__ import annotations
 
@@ -25,6 +29,9 @@ HALVING_RAIL_BYTES = 64 << 10
 class WorldShape(NamedTuple):
     """A summary of a layout, for the cost model.
 
+    Unlike a layout it is a few integers, so it can be a cache's key, or describe a job that is not
+    running.
+
     Attributes:
         nodes: the number of nodes.
         per_node: the ranks on each node; 0 if nodes differ.
@@ -49,11 +56,14 @@ class WorldShape(NamedTuple):
 
     @property
     def rails(self) -> int:
-        """The number of ranks that every node has."""
+        """The number of ranks that every node has, which is the most rails that a call can use."""
         return self.per_node or self.smallest
 
     def layout(self) -> NodeLayout:
-        """Return a layout of this shape: the smallest node last, the others as even as possible."""
+        """Return a layout of this shape: the smallest node last, the others as even as possible.
+
+        The cost model counts the steps of rank 0, which must therefore be on a largest node.
+        """
         others = self.nodes - 1
         rest = self.ranks - self.rails
         sizes = [ceil_div(rest - node, others) for node in range(others)]
@@ -76,6 +86,7 @@ def _in_two_levels(
 ) -> None:
     """Add the call's steps: shared memory on each node, and `rail_algorithm` between the nodes."""
     if call.kind == "alltoall":
+        # An all-to-all has no laps. For it, halving means bundles of rows in log2 N rounds.
         is_even = place.layout.smallest == place.layout.largest
         pairwise.alltoall(builder, place, call, bundled=rail_algorithm is halving and is_even)
     else:
@@ -83,7 +94,11 @@ def _in_two_levels(
 
 
 def rails(layout: NodeLayout, call: Call, algorithm: str) -> int:
-    """Return how many ranks of each node send to other nodes."""
+    """Return how many ranks of each node send to other nodes.
+
+    More rails share the work among more cores, but cut the array into shorter messages, each with
+    its latency. The count decides the order of sums, so it depends only on layout and size.
+    """
     if algorithm == "hierarchical":
         min_rail_bytes = RING_MESSAGE_BYTES * len(layout.nodes)
     elif algorithm == "halving_doubling":
@@ -94,15 +109,18 @@ def rails(layout: NodeLayout, call: Call, algorithm: str) -> int:
 
 
 def _ring(builder: Builder, layout: NodeLayout, rank: int, call: Call) -> None:
+    """Add the textbook ring through all ranks: a flat layout makes each rank a node."""
     _in_two_levels(builder, Place(layout.flat, rank), call, ring)
 
 
 def _hierarchical(builder: Builder, layout: NodeLayout, rank: int, call: Call) -> None:
+    """Add a ring along each rail. Nodes sum first, so their ranks add no traffic between nodes."""
     place = Place(layout, rank, rails(layout, call, "hierarchical"))
     _in_two_levels(builder, place, call, ring)
 
 
 def _halving(builder: Builder, layout: NodeLayout, rank: int, call: Call) -> None:
+    """As `_hierarchical` in log2 N rounds a lap, for arrays whose time is mostly latency."""
     place = Place(layout, rank, rails(layout, call, "halving_doubling"))
     _in_two_levels(builder, place, call, halving)
 
@@ -166,6 +184,7 @@ def build(
     """
     builder = Builder(pacing, opens)
     place = Place(layout, rank)
+    # Even an empty call is compared, since another rank's array may not be empty.
     if call.array.nbytes == 0:
         opening.agree(builder, place)
     elif algorithm == SHORT:
@@ -174,6 +193,7 @@ def build(
         _IN_OPENING[call.kind](builder, place, call)
     else:
         opening.agree(builder, place)
+        # One node has nothing to send along rails, but a named algorithm must still run.
         nodes = layout if len(layout.nodes) > 1 else layout.flat
         ALGORITHMS[algorithm].add(builder, nodes, rank, call)
     schedule = builder.finish(call.widens)
@@ -181,7 +201,11 @@ def build(
 
 
 def sends_to_owners(layout: NodeLayout, call: Call, algorithm: str) -> bool:
-    """Return whether to_owners.py takes the place of the algorithm's first lap."""
+    """Return whether to_owners.py takes the place of the algorithm's first lap.
+
+    It sends 16-bit floats without widening them, which the cost model, the choice of a link and the
+    lossless codec must know.
+    """
     is_flat = algorithm == "ring" or len(layout.nodes) == 1
     return call.widens and to_owners.serves(layout.flat if is_flat else layout, call)
 
@@ -194,6 +218,8 @@ def build_joined(
     pacing: Pacing,
 ) -> Schedule:
     """Return a rank's schedule for the means of several long f32 arrays, with one opening.
+
+    Each array is reduced where it lies, so it needs neither packing nor a comparison of its own.
 
     choose: returns the algorithm for a length.
     """

@@ -6,6 +6,13 @@ seconds per byte, and the node's own collectives, as in Thakur, Rabenseifner & G
 are those of a fast fabric until `python -m hpcai.doctor --tune` fits them and writes them to a
 cache; they hold for any number of nodes. The library's own MPI_Allreduce is a candidate only where
 measured. On GPUs the same model has other constants (`on_gpus`).
+
+The choice decides the order of the sums. So it never depends on a timing in the run, and all ranks
+must use the same constants.
+
+To *fold* is to reduce elementwise. The *opening* is the exchange in which ranks compare their calls
+(algorithms/opening.py). A *lap* is a reduce-scatter or an all-gather, and a *rail* is one rank of
+each node. The *library* is MPI.
 """
 
 from __future__ import annotations
@@ -33,13 +40,13 @@ FILE = "collectives"
 """The name of the constants' file in the tuning cache."""
 
 OLD_FILE = "allreduce"
-"""Its name in version 0.1."""
+"""The file's name in version 0.1, whose tunings count until the next one."""
 
 RING_LATENCIES = 4
 """The ring is chosen once a node's bytes of one step take this many latencies to send.
 
-It uses only the links between neighbors, so it may be slower than recursive halving by a fraction
-of 1 / RING_LATENCIES.
+The ring uses only the links between neighbors. So it is preferred even if the model finds it slower
+than recursive halving, by a fraction of up to 1 / RING_LATENCIES.
 """
 
 IN_PLACE_LAPS = 0.25
@@ -84,7 +91,11 @@ ASSUMED = ("flag_s", "system_call_s", "memory_byte_s", "crossing_byte_s")
 
 
 def with_measured_node(constants: Constants) -> Constants:
-    """Return the constants for the size of node on which they were measured."""
+    """Return the constants for the size of node on which they were measured.
+
+    The measured `node_call_s` and `node_byte_s` include the ASSUMED costs, which would otherwise
+    count twice.
+    """
     return constants._replace(**dict.fromkeys(ASSUMED, 0.0))
 
 
@@ -95,8 +106,8 @@ MAX_SHARING_CORES = 16
 def with_cores(constants: Constants, cores: int) -> Constants:
     """Return the constants for ranks of so many cores, which share their folds and copies.
 
-    Measured constants include that already. These serve only forecasts: if they chose an algorithm,
-    sums would depend on the threads.
+    Only constants that still have their defaults are divided, since a measurement includes the
+    threads. The result is only for forecasts: if it chose algorithms, sums would depend on threads.
     """
     assumed = Constants()._asdict()
     shared = {
@@ -127,6 +138,7 @@ GPU_FILE = "gpu_costs"
 """The file of the tuning cache that has the `GpuCosts`, by the kind of GPU and of host."""
 
 NVLINK_BYTE_S = 1 / 230e9
+"""The assumed seconds of a byte between the GPUs of a node."""
 
 
 def load_gpu_costs(gpu_key: str) -> GpuCosts:
@@ -134,6 +146,7 @@ def load_gpu_costs(gpu_key: str) -> GpuCosts:
 
     def parse(entry: Mapping[str, Any]) -> GpuCosts:
         costs = GpuCosts(**entry)
+        # A damaged cache must not put a NaN or a negative time into the choice.
         return costs if all(0 <= seconds < math.inf for seconds in costs) else GpuCosts()
 
     return tuning_cache.read(GPU_FILE, parse).get(gpu_key, GpuCosts())
@@ -154,11 +167,16 @@ def on_gpus(hosts: Constants, gpu: GpuCosts, per_node: int) -> Constants:
 
 
 TRANSFER_PER_LATENCY = 4
-"""The transfer of a bucket or a stage takes about this many times as long as its latency."""
+"""The transfer of a bucket or a stage takes about this many times as long as its latency.
+
+A larger factor wastes less time on latency, but leaves fewer buckets to overlap.
+"""
 
 
 def efficient_bytes(layout: NodeLayout, constants: Constants, extra_s: float = 0.0) -> float:
     """Return the bytes of the shortest all-reduce whose transfer outweighs its latency.
+
+    Callers size their buckets by it. On one node nothing is sent, and the result is infinite.
 
     extra_s: the caller's own latency.
     """
@@ -171,17 +189,24 @@ def efficient_bytes(layout: NodeLayout, constants: Constants, extra_s: float = 0
 
 
 def _without_library(constants: Constants) -> Constants:
-    """Return the constants with MPI_Allreduce marked as not measured."""
+    """Return the constants with MPI_Allreduce marked as not measured.
+
+    `choose_for` then never chooses the library.
+    """
     return constants._replace(library_call_s=0.0, library_byte_s=0.0)
 
 
 def _f32_allreduce(nbytes: int) -> Call:
+    """Return the call that stands for any all-reduce of so many bytes; the model has no dtypes."""
     return Call("allreduce", length=ceil_div(nbytes, 4), itemsize=4)
 
 
 @lru_cache(maxsize=256)
 def terms(algorithm: str, nbytes: int, shape: WorldShape) -> list[float]:
     """Return the factor of each field of `Constants` in the time of an all-reduce of `nbytes`.
+
+    The factors are counted in the schedule itself, so the model cannot disagree with what is sent.
+    Building a schedule is slow on many nodes, hence the cache.
 
     >>> terms("ring", 1000, WorldShape(nodes=2, per_node=1, ranks=2))
     [3, 1008, 500, 0, 0, 0, 0, 0, 0, 0, 0]
@@ -196,7 +221,10 @@ def terms(algorithm: str, nbytes: int, shape: WorldShape) -> list[float]:
 
 
 def terms_of(work: counter.Work, link_bytes: float) -> list[float]:
-    """Return the factors of `Constants` for a rank's work, while its node sends `link_bytes`."""
+    """Return the factors of `Constants` for a rank's work, while its node sends `link_bytes`.
+
+    A time is linear in the constants, so that `fit` is one least-squares problem.
+    """
     return _factors(
         message_s=work.rounds,
         network_byte_s=link_bytes,
@@ -211,6 +239,7 @@ def terms_of(work: counter.Work, link_bytes: float) -> list[float]:
 
 
 def _factors(**by_constant: float) -> list[float]:
+    """Return the factors in the order of `Constants`, for a dot product; 0 for those not named."""
     return [by_constant.get(name, 0) for name in Constants._fields]
 
 
@@ -232,9 +261,11 @@ def choose(nbytes: int, shape: WorldShape, constants: Constants) -> str:
 def choose_for(call: Call, shape: WorldShape, constants: Constants) -> str:
     """Return the algorithm for a call."""
     algorithm = _choose_schedule(call, shape, constants)
+    # MPI's own algorithm is unknown, so it competes only where tuning has timed it.
     if call.kind == "allreduce" and constants.library_byte_s:
         nbytes = call.length * call.fold_itemsize
         library_s = predict("mpi", nbytes, shape, constants)
+        # This schedule sends 16-bit floats as they are, while MPI gets them as f32.
         if algorithm != SHORT and table.sends_to_owners(shape.layout(), call, algorithm):
             nbytes = call.array.nbytes
         schedule_s = predict(algorithm, nbytes, shape, constants)
@@ -244,12 +275,17 @@ def choose_for(call: Call, shape: WorldShape, constants: Constants) -> str:
 
 
 def _choose_schedule(call: Call, shape: WorldShape, constants: Constants) -> str:
-    """Return the best of hpcai's own algorithms for a call."""
+    """Return the best of hpcai's own algorithms for a call.
+
+    Halving and the ring send the same bytes, in log2 N and in N rounds a lap. So halving is for
+    arrays whose time is mostly latency; see RING_LATENCIES.
+    """
     if _is_short(call, shape, constants):
         return SHORT
     node_step_s = call.length * call.fold_itemsize / shape.nodes * constants.network_byte_s
     if call.kind == "alltoall":
-        # in bundles a byte crosses log2(N) / 2 links, and all ranks of a node send
+        # Bundles forward the rows in log2 N rounds, in place of a message to each node. But a
+        # byte then crosses log2(N) / 2 links, and all ranks of a node send.
         extra_s = node_step_s * shape.rails * (math.log2(shape.nodes) / 2 - 1)
         bundles_are_cheap = 0 < extra_s < constants.message_s / RING_LATENCIES
         return "halving_doubling" if bundles_are_cheap else "hierarchical"
@@ -262,11 +298,13 @@ def _choose_schedule(call: Call, shape: WorldShape, constants: Constants) -> str
 
 
 def _ring_waits_for_folds(call: Call, shape: WorldShape, constants: Constants) -> bool:
-    """Return whether its folds make the ring too slow.
+    """Return whether the ring's folds make it too slow.
 
     If a chunk is a single segment, the link idles during each fold. In recursive halving it idles
     only for the last segment of a round. A reduce-scatter is judged as an all-reduce, so that both
     fold in the same order.
+
+    In a simulation of 1,024 nodes with one rail, such a ring took 1.7 times as long as halving.
     """
     chunk_bytes = call.length * call.fold_itemsize / (shape.rails * shape.nodes)
     if call.kind not in ("allreduce", "reduce_scatter") or chunk_bytes > FABRIC.segment_bytes:
@@ -295,6 +333,7 @@ def _is_short(call: Call, shape: WorldShape, constants: Constants) -> bool:
     extra_s = nbytes * extra_byte_s
     return (
         shape.nodes > 1
+        # The opening's receives have this fixed size, whatever the tuning says.
         and nbytes <= opening.SHORT_BYTES
         and extra_s <= laps * rounds * constants.message_s
     )
@@ -304,10 +343,13 @@ def fit(measured: Sequence[tuple[str, int, float]], shape: WorldShape) -> Consta
     """Fit non-negative constants by least squares of the relative errors.
 
     Each measurement is (algorithm, bytes, seconds).
+
+    Times span several orders of magnitude, so absolute errors would fit only the longest arrays.
     """
     seconds = np.array([time_s for _, _, time_s in measured])
     # Each row is divided by its time, so that the target is 1 and the errors are relative.
     rows = np.array([terms(name, nbytes, shape) for name, nbytes, _ in measured]) / seconds[:, None]
+    # A constant that no measurement depends on keeps its default; a 0 would make that work free.
     is_measured = rows.any(0) & ~np.isin(Constants._fields, ASSUMED)
     values = np.where(is_measured, 0.0, Constants())
     values[is_measured] = _nonnegative_lstsq(rows[:, is_measured])
@@ -317,8 +359,11 @@ def fit(measured: Sequence[tuple[str, int, float]], shape: WorldShape) -> Consta
 def _nonnegative_lstsq(rows: Array) -> Array:
     """Solve rows @ values = 1 by least squares with values >= 0.
 
-    The most negative value is fixed at 0 until none is negative.
+    Noise can make a cost negative, so that more work would seem faster. The most negative value is
+    fixed at 0, and the others are fitted again, until none is negative.
     """
+    # Columns count rounds or bytes. Scaling them keeps the units from deciding which one is
+    # dropped.
     scale = np.abs(rows).max(0)
     active = np.arange(rows.shape[1])
     while len(active):
@@ -343,7 +388,11 @@ class Selection(NamedTuple):
 
 
 def agree(transport: Transport, layout: NodeLayout) -> Selection:
-    """Return the same selection on all ranks of `transport`; rank 0 reads the cache. Collective."""
+    """Return the same selection on all ranks of `transport`; rank 0 reads the cache. Collective.
+
+    Hosts may have different caches, and ranks with different constants would run different
+    schedules for one call.
+    """
     shape = WorldShape.of(layout)
     loaded = load(transport.describe(), shape) if transport.rank == 0 else None
     constants, source = transport.broadcast_object(loaded)
@@ -354,7 +403,10 @@ def agree(transport: Transport, layout: NodeLayout) -> Selection:
 
 
 def key(library: str, shape: WorldShape) -> str:
-    """Return the cache's key, which names the world shape, the machine and the MPI library."""
+    """Return the cache's key, which names the world shape, the machine and the MPI library.
+
+    A home directory may serve several machines and MPIs, whose constants must not mix.
+    """
     return f"{shape.ranks} ranks, {shape.nodes} nodes on {tuning_cache.machine()}; {library}"
 
 
@@ -369,6 +421,7 @@ def load(library: str, shape: WorldShape) -> tuple[Constants, str]:
     if cache_key in tuned:
         return with_measured_node(tuned[cache_key]), "tuned"
     machine = cache_key.split(" on ", 1)[1]  # the processor and the MPI library; see `key`
+    # Sorted, so that the choice, and with it the sums, does not depend on the order of tunings.
     for name in sorted(tuned):
         if name.split(" on ", 1)[-1] == machine:
             return _for_other_job(name, tuned[name], shape.per_node), "tuned for another shape"
@@ -395,13 +448,20 @@ def load_nearest(per_node: int) -> tuple[str, Constants] | None:
 
 
 def _ranks_and_nodes(cache_key: str) -> tuple[int, int]:
-    """Return the numbers of a key such as "8 ranks, 2 nodes on MACHINE; LIBRARY"; else zeros."""
+    """Return the numbers of a key such as "8 ranks, 2 nodes on MACHINE; LIBRARY"; else zeros.
+
+    A key of another form, as from another version, must not fail the job.
+    """
     numbers = re.match("([0-9]+) ranks, ([0-9]+) nodes on ", cache_key)
     return (int(numbers[1]), int(numbers[2])) if numbers else (0, 0)
 
 
 def _for_other_job(cache_key: str, constants: Constants, per_node: int) -> Constants:
-    """Return an entry's constants for any number of nodes of `per_node` ranks."""
+    """Return an entry's constants for any number of nodes of `per_node` ranks.
+
+    A measurement includes the ASSUMED costs only for its own size of node, and the time of
+    MPI_Allreduce holds only for its own number of ranks.
+    """
     ranks, nodes = _ranks_and_nodes(cache_key)
     if ranks == nodes * per_node:
         constants = with_measured_node(constants)
@@ -413,16 +473,22 @@ def save(constants: Constants, library: str, shape: WorldShape) -> Path:
 
     Raises: OSError.
     """
+    # The file also has the tunings of other machines and shapes, which must stay.
     entries = _read() | {key(library, shape): constants}
     return tuning_cache.write(FILE, {name: fitted(entry) for name, entry in entries.items()})
 
 
 def fitted(constants: Constants) -> dict[str, float]:
-    """Return the constants that tuning finds, by name."""
+    """Return the constants that tuning finds, by name.
+
+    The ASSUMED ones are left out, so that they have their defaults for another size of node.
+    """
     return {name: value for name, value in constants._asdict().items() if name not in ASSUMED}
 
 
 def _read() -> dict[str, Constants]:
+    """Return the cache's constants by key. An entry of FILE replaces one of OLD_FILE."""
+
     def parse(entry: Mapping[str, Any]) -> Constants:
         return Constants(**{name: float(value) for name, value in entry.items()})
 

@@ -6,6 +6,10 @@ A call takes one of these ways, and ranks need not agree on the first two:
     rooted_path the same for a reduce or a gather like an earlier one
     run         an ordinary collective, in shared memory or by the runner's choice of schedule
     run_plan    a schedule that the caller has chosen, for a *phase* such as counts or data
+
+Ranks compare a call by its *key*, a few integers, or by the key's hash, its *digest*. A *problem*
+is the error in one rank's arguments. It is compared too, so that the other ranks raise instead of
+waiting. A *plan* is a compiled schedule. Executors return a *status*, which is 0 on success.
 """
 
 from __future__ import annotations
@@ -44,15 +48,21 @@ BARRIER = CallRecord("barrier")
 BARRIER_KEY = BARRIER.key()
 
 RANKS_PER_STEP = 4
-"""The counts and pieces of this many ranks take about as much memory as a step."""
+"""The counts and pieces of this many ranks take about as much memory as a step.
 
-# The phases of a call.
+The cache of plans is limited in steps, so tables of all ranks are counted as steps too.
+"""
+
+# The phases of a call. They enter the digest, so that no rank takes a header for data.
 HEADER = 1
 DATA = 2
 
 
 def _no_fast_path(kind: str, x: Any, op: str, root: int, out: Any = None) -> int:
-    """Stand in for the fast path where the Python executor runs."""
+    """Stand in for the fast path where the Python executor runs.
+
+    Callers then need no test for a missing fast path, which every short call would pay for.
+    """
     return node.NOT_HERE
 
 
@@ -95,7 +105,10 @@ class Dispatch:
         self.rooted_path = _no_fast_path
 
     def connect(self, is_whole: bool, is_flat: bool = False) -> None:
-        """Find the nodes, and attach their memory. Collective; the watchdog may look meanwhile."""
+        """Find the nodes, and attach their memory. Collective.
+
+        It is apart from `__init__` because it can stall, and the watchdog then reads this object.
+        """
         self.layout = splitting.find_layout(self.transport, is_whole)
         if is_flat:
             self.layout = self.layout.flat
@@ -109,6 +122,7 @@ class Dispatch:
         self.guard = CallGuard(self.native, self._owner, ranks_are_threads)
         self.fast_path = _no_fast_path if self.native is None else self.native.try_fast_path
         self.fast_chunk: Any = _no_fast_path if self.native is None else self.native.try_chunk
+        # The log's wrapper costs a Python call, so without the log the kernels are called directly.
         if self.log.was_on and self.memory is not None:
             self.fast_path = self.log.watching(self.fast_path)
             self.fast_chunk = self.log.watching(self.fast_chunk)
@@ -121,7 +135,10 @@ class Dispatch:
 
     @property
     def runner(self) -> Runner:
-        """Runs schedules. Ranks that share memory create it only when a call needs one."""
+        """Runs schedules. Ranks that share memory create it only when a call needs one.
+
+        Other ranks create it in `connect`, since for them that is collective.
+        """
         if self._runner is None:
             self._runner = Runner(self.transport, self.layout, self.memory, self.plans)
         return self._runner
@@ -129,11 +146,13 @@ class Dispatch:
     @property
     def node_memory(self) -> node.Node | None:
         """The memory that this rank shares with the others on its node."""
+        # Not `self.runner`, which would create one. Between nodes only the runner has this memory.
         return self.memory if self._runner is None else self._runner.memory
 
     @property
     def calls(self) -> int:
         """As Communicator.calls."""
+        # The fast path runs no Python, so the kernels count its calls.
         return self.checked_calls + (self.native.fast_calls if self.native is not None else 0)
 
     @property
@@ -144,6 +163,7 @@ class Dispatch:
 
     def limit_waits(self, seconds: float) -> None:
         """Set the timeout."""
+        # Each part that waits has its own copy, since the kernels wait without Python.
         self.transport.timeout_s = seconds
         if self.memory is not None:
             self.memory.native.timeout_s = seconds
@@ -152,6 +172,7 @@ class Dispatch:
 
     def guarded(self, kind: str, call: Callable[..., T], *arguments: Any) -> T:
         """Return `call(*arguments)`, during which the guard refuses other calls."""
+        # A single rank has no other ranks with which its calls could get out of order.
         if self.size == 1:
             return call(*arguments)
         guard = self.guard
@@ -159,6 +180,8 @@ class Dispatch:
         try:
             return call(*arguments)
         except BaseException as error:
+            # If this rank left half-way, the others would take its next call for the rest of this
+            # one.
             guard.failed(error)
             raise
         finally:
@@ -180,24 +203,31 @@ class Dispatch:
                 if call.problem is None and namespace(call.x) is np:
                     self.agree(call)  # the other ranks now have host copies of their GPU arrays
         if call.problem is not None:
+            # All ranks have left this call together, so the communicator stays usable.
             self.guard.mark_collective_error(call.problem)
             raise call.problem
 
     def check(self, kind: str, problem: Exception | None) -> None:
         """Within the guard, raise this rank's problem, if any. The others raise RankMismatch."""
+        # Valid calls are compared later, as they run, so they pay for no comparison here.
         if problem is not None:
             self.agree(CallRecord(kind, problem=problem))
 
     def refuse(self, kind: str, problem: Exception) -> NoReturn:
         """As `check`, for a call that has not entered the guard."""
         self.guarded(kind, self.check, kind, problem)
+        # Reached only if `check` returns, which the type NoReturn must exclude.
         raise problem
 
     def meet(self, kind: str) -> None:
-        """Run a barrier of this node's ranks, inside a call that they have compared."""
+        """Run a barrier of this node's ranks, inside a call that they have compared.
+
+        The hosts of a node's GPUs meet here between their kernels (gpu/node.py).
+        """
         memory = self.node_memory
         assert memory is not None
         if status := memory.native.agree(BARRIER_KEY):
+            # Between nodes only this node's ranks are here, and `fail` may need all ranks.
             if self.memory is None:
                 memory.raise_failure(status, kind)
             self.fail(status, CallRecord(kind))
@@ -232,18 +262,21 @@ class Dispatch:
             status = self.memory.native.collective(*work, source, allows_mpi=algorithm == "auto")
             if self.log.was_on:
                 self.log.call_in_memory(kind, op, flat if source is None else call.x, status)
+            # Tuning has found MPI faster for this size. The ranks have compared the call.
             if status == node.FOR_MPI:
                 self.run_mpi(flat, op)
                 return
         else:
             status = self.runner.run(key, kind, flat, op, root, algorithm, source)
         if status:
+            # `fail` returns if only some ranks had GPU arrays. They try again with host copies.
             self.fail(status, compared)
             self.checked_calls += 1
             self.run(call, flat, outer, source)
 
     def run_mpi(self, x: Array, op: str) -> None:
         """Finish an all-reduce of a contiguous array, which the node has left to MPI."""
+        # Order "K" gives a view also of an array in Fortran order, so the result lands in x.
         runner.run_library(self.transport, x.ravel(order="K"), op)
 
     def run_compressed(
@@ -252,11 +285,15 @@ class Dispatch:
         """As `run`, in a wire format."""
         self.checked_calls += 1
         key = call.key(self.rank, self.guard.thread)
+        # A loop, since `fail` returns when the call must be tried again.
         while status := self.runner.run_compressed(key, bucket, arrays, random_key):
             self.fail(status, call)
 
     def run_list(self, call: CallRecord, arrays: tuple[Array, ...]) -> None:
-        """As `run`, for the means of f32 arrays among ranks that share memory."""
+        """As `run`, for the means of f32 arrays among ranks that share memory.
+
+        One call for all arrays saves both their packing and a comparison for each.
+        """
         assert self.memory is not None
         self.checked_calls += 1
         if self.log.was_on:
@@ -302,6 +339,7 @@ class Dispatch:
             source: the array that it only reads; NOTHING if it works in place.
             shown: the array that an error message describes.
         """
+        # A single rank has no schedule: its result is its input.
         if self._runner is None or plan.routine is None:
             if source is not runner.NOTHING:
                 array[...] = source.reshape(array.shape)
@@ -312,6 +350,7 @@ class Dispatch:
 
     def allow_repeats(self, plan: Plan, x: Any, out: Any) -> None:
         """Give `rooted_path` the plan of the reduce or gather that has just run on these arrays."""
+        # The plan's digest includes the calling thread, and the fast path serves only the owner.
         if self.size > 1 and not self.guard.thread and (kernels := self.runner.executor.native):
             arguments = (plan.call.kind, x, plan.call.op, plan.call.choice, out)
             kernels.add_rooted(arguments, plan.routine, plan.digest)
@@ -321,6 +360,8 @@ class Dispatch:
         """Finish or fail a call that the fast path has left. False: run it with all checks."""
         if status == node.NOT_HERE:
             return False
+        # The fast path keeps no record. For the report, rebuild it from the array that was
+        # compared.
         compares_input = out is None or kind in ("reduce_scatter", "reduce", "gather")
         compared = foreign.viewed(x if compares_input else out)
         if status == node.FOR_MPI:
@@ -334,13 +375,14 @@ class Dispatch:
     def fail(self, status: int, call: CallRecord) -> None:
         """Raise the error of a call that ended with this status.
 
-        It returns in two cases. If the call has a problem, the caller raises that. If all ranks
-        make the same call, but only some on GPUs, their arrays go through host memory from then
-        on, and the caller tries again.
+        It returns instead in two cases. If the call has a problem, the caller raises that. If all
+        ranks make the same call, but only some on GPUs, their arrays go through host memory from
+        then on, and the caller tries again.
         """
         from hpcai.comm.checking import mismatch
 
         if status == node.NESTED:
+            # The other ranks never saw this call, and the counts must stay equal on all ranks.
             self.checked_calls -= 1
             raise nested_error(call.kind, "a collective")
         if status != node.MISMATCH:
@@ -351,15 +393,19 @@ class Dispatch:
             except BaseException as error:
                 self.guard.failed(error)  # the fast path has not entered the guard
                 raise
+        # Digests show only that calls differ. All ranks are here, so they can exchange the words.
         description = call.describe(self.calls)
         if self.guard.thread:
             description += f" on thread {threading.current_thread().name!r}"
         calls = mismatch.collect(self.transport, description, call.key(0, self.guard.thread))
+        # Another rank's program has ended. This error is then no crash, which would abort the job
+        # while that rank may still save.
         if call.kind != "leave" and any(side.startswith(checks.LEFT) for side in calls.sides):
             ended_peers.state.has_seen_end = True
         self.mixes_gpu_and_host = calls.differ_only_in_devices
         if self.mixes_gpu_and_host or call.problem is not None:
             return
+        # A rank's death can spoil the comparison, and recovery must see that as a failure.
         if ulfm.enabled() and len(calls.sides) == 1:
             raise RankFailed(
                 "all ranks make the same call, but their comparison came out wrong: a rank failed "
@@ -368,6 +414,10 @@ class Dispatch:
         raise RankMismatch(mismatch.report(calls, self.size) + hints.mismatch_advice(calls.sides))
 
     def note_interruption(self, error: BaseException) -> None:
-        """Close the guard if a signal handler raised `error` inside the fast path, not after it."""
+        """Close the guard if a signal handler raised `error` inside the fast path, not after it.
+
+        Only an error inside leaves the other ranks in the call. After a finished call the
+        communicator is still usable.
+        """
         if self.native is not None and self.native.interrupted:
             self.guard.failed(error)

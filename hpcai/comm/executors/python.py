@@ -2,6 +2,9 @@
 
 It serves thread ranks, TLS, unknown MPI libraries and installations without kernels. It sends the
 same messages as the native executor, and gives the same bytes.
+
+algorithms/schedule.py describes the steps. The *opening* is the steps up to `Check`, in which the
+ranks compare the *digest*, a hash of their call. To *fold* is to reduce elementwise.
 """
 
 from __future__ import annotations
@@ -72,6 +75,8 @@ class LinkKind(IntEnum):
 class Routine(NamedTuple):
     """A schedule with the dtype and the operation of its call.
 
+    A schedule knows only bytes, so that one algorithm serves all dtypes and operations.
+
     op: one of checks.FOLD_NUMBERS.
     """
 
@@ -90,7 +95,7 @@ class PythonExecutor:
     """Runs one rank's schedules on a transport.
 
     waited_s: the seconds that it has waited in openings.
-    coding_s: those that it has spent in `Code` steps.
+    coding_s: the seconds that it has spent in `Code` steps.
     """
 
     native = None
@@ -111,7 +116,7 @@ class PythonExecutor:
         self._scratch = np.zeros(0, np.uint8)
 
     def compile(self, routine: Routine) -> Routine:
-        """Return what `run` takes."""
+        """Return the routine as it is; only the other executors must translate it."""
         return routine
 
     def run(self, routine: Routine, digest: int, arrays: Buffers, name: str, key: int = 0) -> int:
@@ -122,6 +127,7 @@ class PythonExecutor:
             name: names the call in errors.
             key: of stochastic rounding.
         """
+        # The scratch memory only grows, so that repeated calls allocate nothing.
         if self._scratch.size < routine.schedule.scratch_bytes:
             self._scratch = np.zeros(routine.schedule.scratch_bytes, np.uint8)
         first, *others = map(_bytes_of, arrays)
@@ -138,7 +144,9 @@ class PythonExecutor:
         began = time.monotonic()
         for step in routine.schedule.steps:
             match step:
+                # The opening is never coded: until the `Check`, the peer may be in another call.
                 case Send(slot, peer, span) if is_checked and self.coder is not None:
+                    # The codec must know where the exponents lie; scratch may hold widened floats.
                     is_as_given = span.buffer != SCRATCH or routine.schedule.sends_16_bits
                     dtype = routine.dtype if is_as_given else routine.fold_dtype
                     in_flight[slot] = self.coder.send(
@@ -171,9 +179,12 @@ class PythonExecutor:
                 case Pack():
                     for out, source in step.copies():
                         _copy(memory(out), memory(source), routine.dtype)
+                # After a mismatch on the node its ranks have different steps, and must not meet
+                # again. The messages go on, so that the other nodes learn of the mismatch.
                 case OnNode(kind, span, itemsize) if node_agrees:
                     assert self.on_node is not None
                     is_reduction = kind in ("allreduce", "reduce_scatter")
+                    # Copies need only the size of an element, so they take any dtype.
                     dtype = routine.fold_dtype if is_reduction else np.dtype(f"V{itemsize}")
                     elements = memory(span).view(dtype)
                     node_agrees = self.on_node(step, elements, routine.op, digest, buffers)
@@ -188,6 +199,7 @@ class PythonExecutor:
                     if memory(span).view(np.uint64)[0] != local_digest[0]:
                         local_digest[0] = 0
                 case Check():
+                    # Only the opening waits for late ranks. Later waits are for transfers.
                     self.waited_s += time.monotonic() - began
                     if local_digest[0] == 0:
                         return MISMATCH
@@ -197,6 +209,7 @@ class PythonExecutor:
 
 def fold(out: Array, left: Array, right: Array, op: str, divisor: int = 1) -> None:
     """out = (left OP right) / divisor. 16-bit floats go through f32. `out` may be an operand."""
+    # The native executor's kernel, so that ranks with different executors get the same bytes.
     if native.is_native():
         codes = FOLD_CODES[out.dtype], FOLD_NUMBERS[op]
         operands = [native.address(left), native.address(right)]
@@ -207,11 +220,13 @@ def fold(out: Array, left: Array, right: Array, op: str, divisor: int = 1) -> No
         return
     result = layers.fold_into(left.astype(accumulation_dtype(out.dtype)), right, op)
     if divisor > 1:
+        # A complex mean divides both parts as real numbers, as the kernels do.
         layers.divide_into(result.view(result.real.dtype), divisor)
     layers.cast_into(out, result)
 
 
 def _bytes_of(x: Array | None) -> Array:
+    """Return a flat view of the bytes, which spans count. None stands for a missing residual."""
     return x.reshape(-1).view(np.uint8) if x is not None and x.nbytes else NO_BYTES
 
 
@@ -220,6 +235,7 @@ def _copy(out: Array, source: Array, dtype: np.dtype) -> None:
     if out.size == source.size:
         out[...] = source
         return
+    # The schedule has fixed the lengths and the types, so the slow check of arguments is skipped.
     cast_into = native.cast_into.unchecked  # type: ignore[attr-defined]
     if out.size > source.size:
         cast_into(out.view(np.float32), source.view(dtype))

@@ -1,4 +1,10 @@
-"""Runs collectives between nodes: chooses an algorithm, builds its schedule once, executes it."""
+"""Runs collectives between nodes: chooses an algorithm, builds its schedule once, executes it.
+
+Every schedule begins with an *opening*, in which the ranks compare the *digest* of their calls: the
+hash of a `checks.Key`. The digest also finds the compiled schedule, the *plan*, in the cache. A
+*way* says over which link a long call's messages travel (links.py). To *fold* is to reduce
+elementwise.
+"""
 
 from __future__ import annotations
 
@@ -31,13 +37,18 @@ from hpcai.common.xp import Array, accumulation_dtype
 from hpcai.ops import native
 
 NOTHING = np.empty(0, np.uint8)
+"""Stands for an array that a call does not have."""
+
 F32 = np.dtype(np.float32)
 
 OVERLAPPED = ("allreduce", "reduce_scatter", "allgather")
 """The collectives in which a node works while its messages travel."""
 
 ONLY_COMPARED = 2
-"""Added to the first number of a key, so that a call that is only compared has its own digest."""
+"""Added to the first number of a key, so that a call that is only compared has its own digest.
+
+`_run_long` compares a call and then runs it. With one digest, both would get the same plan.
+"""
 
 WITH_OUT = 1
 """Changes the digest under which a plan with a source is kept, as in network/python.cpp.
@@ -51,11 +62,13 @@ CODED_DIGEST = 0x636F_6465_645F_5F5F
 
 def call_of(kind: str, x: Array, op: str, root: int, size: int) -> Call:
     """Return the parameters on which the schedule of a collective of `size` ranks depends."""
-    # a single fold rounds once anyway
+    # 16-bit floats are folded as f32 so that they are rounded once. Two ranks make a single fold,
+    # which rounds once anyway.
     widens = bool(op) and size > 2 and accumulation_dtype(x.dtype) != x.dtype
     divisor = size if op == "mean" else 1
     call = Call(kind, x.size, x.itemsize, widens, divisor)
     if kind in checks.REDUCING:
+        # A maximum or a minimum is one of the inputs, so rounding it to 16 bits changes nothing.
         is_exact = op in ("max", "min")
         return call._replace(may_round=widens and (root == MAY_ROUND or is_exact))
     return call._replace(root=int(root))
@@ -88,6 +101,7 @@ class Runner:
         self.pacing = links.pacing_of(transport)
         self.selection = cost_model.agree(transport, layout) if memory is None else None
         self.node_transport: Transport | None = None
+        # One node without shared memory: its ranks need messages, as if each were a node.
         if memory is None and len(layout.nodes) == 1:
             self.layout = layout.flat
         elif memory is None and layout.largest > 1:
@@ -100,12 +114,15 @@ class Runner:
         if self.node_transport is not None and self.memory is None:
             self.why_python = self.why_python or "the ranks of this node share no memory"
         has_two_levels = memory is None and self.layout.largest > 1
+        # Overlap changes the steps of a schedule, and only the native executor can run those. So it
+        # is used only if all ranks have that executor.
         self._overlaps = has_two_levels and transport.agree((int(not self.why_python),))
         self.executor: NativeExecutor | PythonExecutor
         if isinstance(transport, MpiTransport) and not self.why_python:
             self.executor = NativeExecutor(transport, self.memory)
         else:
             self.executor = PythonExecutor(transport, self._node_collective())
+        # The lossless codec runs only in Python. It serves slow links, where that costs little.
         self._coded_executor = PythonExecutor(
             transport, self._node_collective(), LinkCoder(transport)
         )
@@ -114,6 +131,7 @@ class Runner:
     def _join_node(self) -> None:
         """Split off the ranks of this node, and attach their shared memory. Collective."""
         node = self.layout.node_of(self.transport.rank)
+        # A rank that is alone needs no memory, but takes part in the split, which is collective.
         is_alone = len(self.layout.nodes[node]) == 1
         self.node_transport = self.transport.split(None if is_alone else node, self.transport.rank)
         if self.node_transport is not None:
@@ -122,7 +140,10 @@ class Runner:
             self.memory = shared_memory.attach(self.node_transport, self._domains)
 
     def _node_collective(self) -> NodeCollective | None:
-        """Return the function by which a Python executor runs steps on the node, if it has any."""
+        """Return the function by which a Python executor runs steps on the node, if it has any.
+
+        Without shared memory the node's ranks use messages, which give the same bytes.
+        """
         if self.memory is not None:
             return partial(on_node.in_memory, self.memory)
         if self.node_transport is not None:
@@ -137,6 +158,7 @@ class Runner:
     @property
     def waiting_since(self) -> float:
         """As Communicator.waiting_since, for the executor and the node."""
+        # A rank waits in one of the two at a time, and the other says 0.
         on_node = self.node_transport if self.memory is None else self.memory.native
         return max(self.executor.waiting_since, 0.0 if on_node is None else on_node.waiting_since)
 
@@ -144,7 +166,8 @@ class Runner:
     def waited_s(self) -> float:
         """As Communicator.waited_s.
 
-        On one node an opening is a barrier of the communicator's memory, which counts itself.
+        On one node an opening is a barrier of the communicator's memory. That memory counts its
+        own waits, which would otherwise count twice.
         """
         if len(self.layout.nodes) == 1:
             return 0.0
@@ -152,6 +175,7 @@ class Runner:
 
     def limit_waits(self, seconds: float) -> None:
         """Set the timeout of the executor and of the node."""
+        # A Python executor has no timeout of its own: it waits in the transport.
         node_native = None if self.memory is None else self.memory.native
         for part in (self.executor.native, self.node_transport, node_native):
             if part is not None:
@@ -159,6 +183,7 @@ class Runner:
 
     def agree(self, key: checks.Key, name: str) -> int:
         """Compare the call `name` with the other ranks' calls. Return DONE, MISMATCH or NESTED."""
+        # The schedule is an opening and nothing else, so it meets that of any other call.
         validity, *other_fields = key
         digest = checks.digest((validity + ONLY_COMPARED, *other_fields))
         return self._execute(Call("agree"), (NOTHING,), "", "", name, digest, Way())
@@ -178,6 +203,7 @@ class Runner:
         x, source: as `flat` and `source` of `Dispatch.run`.
         Returns: a status, as `agree`.
         """
+        # With a source, a reduce-scatter's x is only one chunk, but the schedule is for all.
         whole = source if source is not None and kind == "reduce_scatter" else x
         call = call_of(kind, whole, op, root, self.layout.size)
         if algorithm == "auto":
@@ -196,6 +222,7 @@ class Runner:
         execute = partial(self._execute, call, arrays, op, algorithm, kind)
         if links.is_long(call, algorithm):
             return self._run_long(key, call, x.dtype, algorithm, execute)
+        # For "mpi" the schedule only compares. The fast path would return without calling MPI.
         status = execute(checks.digest(key), Way(has_fast_path=algorithm != "mpi"))
         if status == DONE and algorithm == "mpi" and x.size:
             run_library(self.transport, x, op)
@@ -237,6 +264,7 @@ class Runner:
                 )
             return compressed.build(self.layout, self.transport.rank, call, pacing, opens)
         if algorithm == "auto":
+            # MPI_Allreduce cannot be a step of a schedule.
             algorithm = self.choose(call, with_library=False)
         return table.build(self.layout, self.transport.rank, call, algorithm, pacing, opens=opens)
 
@@ -251,12 +279,16 @@ class Runner:
             constants = constants._replace(library_call_s=0.0, library_byte_s=0.0)
         algorithm = cost_model.choose_for(call, self._shape, constants)
         nbytes = call.length * call.fold_itemsize
+        # Just above MPI's eager limit, one message needs a handshake, but two halves need none.
         if algorithm == table.SHORT and self._eager_bytes < nbytes <= 2 * self._eager_bytes:
             return "hierarchical"  # it sends halves, which MPI sends eagerly
         return algorithm
 
     def _choose_f32(self, length: int) -> str:
-        """Return the algorithm for one of several arrays. None travels in their shared opening."""
+        """Return the algorithm for one of several f32 arrays that share a schedule.
+
+        The shared opening carries no array, so SHORT gives way to the next fewest rounds.
+        """
         algorithm = self.choose(Call("allreduce", length, F32.itemsize), with_library=False)
         return "halving_doubling" if algorithm == table.SHORT else algorithm
 
@@ -272,6 +304,7 @@ class Runner:
 
         execute(digest, way): runs it.
         """
+        # Trials are collective, so the ranks must first know that they all make this call.
         if self.links.is_due(call, dtype):
             status = self.agree(key, call.kind)
             if status != DONE:
@@ -285,6 +318,7 @@ class Runner:
         if status != DONE:
             return status
         self.links.count(call, dtype)
+        # Zero-copy sends read the array itself, so a barrier ends the call:
         if way.link == LinkKind.ZERO_COPY:
             # a rank that left the call by an error may have changed bytes that were still in flight
             return self.agree(key, call.kind)
@@ -309,6 +343,7 @@ class Runner:
         has_source = isinstance(call, Call) and call.has_source
         plan_digest = digest ^ WITH_OUT if has_source else digest
         plan = self._plans.get(plan_digest)
+        # Each rank builds and drops its plans alone, so nothing in here may be collective.
         if plan is None:
             overlaps = executor.native is not None and self._overlaps and call.kind in OVERLAPPED
             pacing = (way.pacing or self.pacing)._replace(overlaps=overlaps)
@@ -317,14 +352,18 @@ class Runner:
             if isinstance(call, Call) and has_source:
                 place = Place(self.layout, self.transport.rank)
                 schedule, temporary_bytes = out_of_place.rewrite(schedule, call, place)
+            # The last array has the dtype; the first is None in a compressed call without a
+            # residual.
             assert arrays[-1] is not None
             routine = Routine(schedule, arrays[-1].dtype, checks.FOLD_NAMES[op], way.link)
             plan = Plan.of(executor, routine)._replace(details=temporary_bytes)
+            # The fast path takes only plain calls, and cannot allocate temporary memory.
             has_fast_path = way.has_fast_path and isinstance(call, Call) and not temporary_bytes
             if has_fast_path and executor.native is not None:
                 executor.native.add_fast_path(plan_digest, plan.routine, digest)
             self._plans.keep(plan_digest, plan)
             self._log_plan(call, op, routine.dtype, algorithm, way.link)
+        # Allocated for each call, since long partial sums would else stay in the scratch memory.
         if plan.details:
             arrays = (*arrays, np.empty(plan.details, np.uint8))  # out_of_place.TEMPORARY
         return executor.run(plan.routine, digest, arrays, name, random_key)
@@ -332,6 +371,7 @@ class Runner:
     def _log_plan(
         self, call: Call | CompressedCall, op: str, dtype: np.dtype, algorithm: str, link: LinkKind
     ) -> None:
+        """Tell HPCAI_LOG of a new plan. Repeated calls may skip Python, so they are not logged."""
         over = f"over {links.NAMES[link]}"
         if isinstance(call, CompressedCall):
             way = f"wire format {call.form}, {over}"
@@ -346,6 +386,7 @@ def run_library(transport: Transport, x: Array, op: str) -> None:
 
     The library may add in another order on each rank, and so produce different NaNs.
     """
+    # A program may have set its processor to flush subnormal numbers, which must not change a sum.
     assert isinstance(transport, MpiTransport)
     native.in_default_float_mode(transport.library_allreduce, x, op)
     if op in ("sum", "mean", "prod") and x.dtype.kind not in "iu":
@@ -356,7 +397,10 @@ Build = Callable[[Runner], Schedule]
 
 
 def built_by(algorithm: Callable[..., None], *arguments: Any) -> Build:
-    """Return a `Build` that calls `algorithm(builder, layout, rank, *arguments)`."""
+    """Return a `Build` that calls `algorithm(builder, layout, rank, *arguments)`.
+
+    Building is put off, since a single rank needs no schedule and has no runner.
+    """
 
     def build(runner: Runner) -> Schedule:
         builder = Builder(runner.pacing)
@@ -367,9 +411,13 @@ def built_by(algorithm: Callable[..., None], *arguments: Any) -> Build:
 
 
 def ordinary(call: Call) -> Build:
-    """Return the `Build` of an ordinary collective."""
+    """Return the `Build` of an ordinary collective.
+
+    Calls such as `scatter` and `alltoallv` run one as a phase, for their header or counts.
+    """
 
     def on_one_node(builder: Builder, layout: NodeLayout, rank: int) -> None:
+        # The node's collective compares the calls itself, so it needs no opening.
         builder.on_node(call.kind, call.array, call.itemsize, range(layout.size), call.root)
         builder.check()
 

@@ -3,6 +3,10 @@
 A CUDA-aware MPI gets device addresses. Any other transport gets pinned memory, segment by segment.
 NCCL can carry the records of a wire format instead.
 The ranks have compared their calls in host memory before, so these schedules have no opening.
+
+gpu/plan.py turns a schedule's steps into *actions*, and adds the host's waits for the GPU, which
+MPI needs because it knows nothing of streams. A *staged* message passes through pinned memory. To
+*fold* is to reduce elementwise.
 """
 
 from __future__ import annotations
@@ -75,8 +79,8 @@ class GpuProgram:
 class GpuExecutor:
     """Runs one rank's schedules on GPU arrays.
 
-    pacing: that of the schedules which it expects.
-    node: as it was given.
+    pacing: how the schedules for this executor must cut their messages.
+    node: runs the steps among the GPUs of this node, or None.
     """
 
     def __init__(
@@ -109,23 +113,27 @@ class GpuExecutor:
             self.pacing = NCCL_PACING
         self._scratch: list[Array] = []  # at most one array; a list, which outlives this object
         self._idle_events: list[Any] = []
+        # cupy reuses freed memory at once, while queued kernels may still work in it.
         streams.keep_after(self, last_event, self._scratch)
 
     def compile(self, routine: Routine) -> GpuProgram:
         """Return what `run` takes, and grow the scratch memory if necessary."""
         schedule = routine.schedule
         actions = gpu_plan.plan(schedule.steps, self._staged, by_nccl=self._nccl is not None)
+        # Tables go to the GPU once, here, so that a call uploads nothing.
         for i, action in enumerate(actions):
             if isinstance(action, Copies):
                 actions[i] = action._replace(spans=self._xp.asarray(action.spans))
             elif isinstance(action, Code):
                 actions[i] = action._replace(pieces=self._xp.asarray(action.table()))
         if not self._scratch or self._scratch[0].size < schedule.scratch_bytes:
-            # its pool may be that of another stream
+            # Queued kernels may still use the old scratch, which cupy would hand out again at once
+            # on the stream that allocated it.
             streams.keep_until(self._last_event, self._scratch[:])
             self._scratch[:] = [self._xp.empty(schedule.scratch_bytes, np.uint8)]
         uses_node = any(isinstance(action, NodeSteps) for action in actions)
         program = GpuProgram(actions, routine, uses_node)
+        # The cache may drop the program while kernels still read its tables.
         streams.keep_after(program, self._last_event, actions)
         return program
 
@@ -151,9 +159,11 @@ class GpuExecutor:
         downloaded: deque[Array] = deque()
 
         def at(span: Span) -> int:
+            # Kernels take plain addresses, which spares a cupy view for each step.
             return bases[span.buffer] + span.start
 
         def on_device(span: Span) -> Any:
+            # It refers to the buffer, which so stays allocated while the message is in flight.
             return memory.DeviceBytes(at(span), span.nbytes, buffers[span.buffer])
 
         for index, action in enumerate(program.actions):
@@ -170,6 +180,7 @@ class GpuExecutor:
                 case Await(slot):
                     in_flight.pop(slot).wait()
                 case Record():
+                    # Events are reused, so that repeated calls create none.
                     if self._idle_events:
                         event = self._idle_events.pop()
                     else:
@@ -177,6 +188,7 @@ class GpuExecutor:
                     events.append(event)
                     event.record()
                 case AwaitGpu():
+                    # Not cupy's own wait, which has no timeout, and would not move MPI's messages.
                     streams.synchronize(events[0], transport, activity)
                     self._idle_events.append(events.popleft())
                 case Fold(out, left, right, divisor):
@@ -220,9 +232,11 @@ class GpuExecutor:
 
 
 def _shares_fence(actions: Sequence[Action], index: int, kind: str) -> bool:
-    """Return whether a node's reduce-scatter joins the one before, or the next all-gather this one.
+    """Return whether this step on the node can do without its own fence (see node.py).
 
-    Adjacency would not do, since a rank without a rail has no steps between two stages.
+    The arrays of a stage need one fence before their first reduce-scatter, and one after their
+    last all-gather. The schedule's `joins` says which steps belong together. Adjacency would not,
+    since a rank without a rail has no steps between two stages, and all ranks must fence alike.
     """
     later = index + 1 if kind == "allgather" else index
     action = actions[later] if later < len(actions) else None

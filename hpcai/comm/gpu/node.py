@@ -4,6 +4,11 @@ Symmetric arrays are worked on in place. Other memory passes through a segment o
 by piece, unless the caller has moved it into the workspace (workspace.py).
 
 In a wire format over NCCL the hosts do not meet either: the GPUs wait for each other in a *fence*.
+
+A *symmetric* array lies in a *block* that all GPUs of the node have mapped, by CUDA IPC; a
+*segment* is a buffer of that kind. A GPU may touch the others' memory after their event `ready`,
+and reuse its own after their event `finished`. The hosts *meet* in a barrier between recording an
+event and waiting for it, since a stream waits only for what has been recorded already.
 """
 
 from __future__ import annotations
@@ -66,6 +71,7 @@ class NodeGpus:
         self.peers = node_peers
         self._meet = meet
         self._rank = node_peers.transport.rank
+        # Non-blocking, so that its copies do not wait for the kernels of the default stream.
         self._copy_stream = node_peers.xp.cuda.Stream(non_blocking=True)
 
     def run(
@@ -83,6 +89,7 @@ class NodeGpus:
         if self._fence is not None:
             self._run_fenced(base, spans, itemsize, call, shares_fence)
             return
+        # Only a rank itself knows whether its array is symmetric, and all must choose the same way.
         first = spans[0].start
         self.peers.publish(base + first)
         self._meet(call.kind)
@@ -98,7 +105,11 @@ class NodeGpus:
     def _run_fenced(
         self, base: int, spans: Sequence[Span], itemsize: int, call: NodeCall, shares_fence: bool
     ) -> None:
-        """As `run`, for the steps of a wire format."""
+        """As `run`, for the steps of a wire format.
+
+        The ranks have published their locations before they compared the call (`lie_alike`), so the
+        hosts need not meet here.
+        """
         location = self.peers.own_location(base) if self.lie_alike else None
         if location is None:
             for span in spans:
@@ -122,11 +133,13 @@ class NodeGpus:
         """
         self.peers.ready.wait_on_stream()
         self._launch(block, parts, itemsize, call)
+        # Other GPUs write this rank's array too, so later work must wait for their kernels.
         self._barrier(self.peers.finished, call.kind)
 
     def _launch(
         self, block: peers.GpuBlock, parts: Sequence[tuple[int, int]], itemsize: int, call: NodeCall
     ) -> None:
+        """Queue a kernel for each part. The caller's barriers serve all parts at once."""
         for offset, n in parts:
             arrays = PeerArrays(block.bases, offset, n, itemsize, self._rank)
             direct.COLLECTIVES[call.kind](arrays, call)
@@ -165,7 +178,9 @@ class NodeGpus:
 
         copy_around(-1, current)
         for index, piece in enumerate(pieces):
+            # A single piece has nothing to overlap, and saves the events of a second stream.
             if len(pieces) > 1:
+                # The other half is free only once the previous piece's kernels have finished.
                 self._copy_stream.wait_event(current.record())
                 copy_around(index, self._copy_stream)
             try:
@@ -173,6 +188,7 @@ class NodeGpus:
                 self._launch(segments, [(index % 2 * half_bytes, piece.n)], itemsize, call)
                 self._barrier(self.peers.finished, call.kind)
             finally:
+                # Also after an error: later work on this stream must not overtake the copies.
                 if len(pieces) > 1:
                     current.wait_event(self._copy_stream.record())
         copy_around(len(pieces), current)
@@ -185,8 +201,11 @@ def _pieces(
     """Cut a collective into pieces.
 
     A rank copies in only what others read, and out only what it gets.
+
+    The result is cached, since training repeats the same calls in every step.
     """
     pieces = []
+    # Otherwise a piece needs a slice of every owner's chunk, so that it is a collective of its own.
     parts = 1 if call.kind in ELEMENTWISE else len(call.owners)
     for slices in schedule.pieces(n, parts, segment_bytes // itemsize):
         chunks = _byte_ranges(slices, itemsize)
@@ -206,7 +225,10 @@ def _pieces(
 
 
 def _byte_ranges(slices: Sequence[slice], itemsize: int) -> list[ByteRange]:
-    """Lay slices of an array into a segment, one after the other."""
+    """Lay slices of an array into a segment, one after the other.
+
+    The kernel then finds them as the chunks of one contiguous array.
+    """
     ranges = []
     in_segment = 0
     for part in slices:
@@ -217,7 +239,7 @@ def _byte_ranges(slices: Sequence[slice], itemsize: int) -> list[ByteRange]:
 
 
 def _coalesce(ranges: list[ByteRange]) -> list[ByteRange]:
-    """Return one range if these have no gaps in the array, else the ranges."""
+    """Join ranges that have no gaps in the array, so that they take one copy instead of many."""
     first = ranges[0]
     last = ranges[-1]
     if last.in_array - first.in_array == last.in_segment:

@@ -9,6 +9,9 @@ The ranks connect in steps, so that no rank waits for a connection that never co
 listen and tell their left neighbors their addresses; all dial their right neighbors; they accept
 only if every dial succeeded. Rank 0 draws a key for these connections only, and a peer without the
 key is rejected.
+
+A *rail* is one rank of each node, in a ring. The *hello* is the first bytes on a connection, which
+prove that the dialing rank has the key.
 """
 
 from __future__ import annotations
@@ -35,15 +38,19 @@ CONNECT_S = 1.5
 """The timeout of a connect. A lost packet is resent after 1 s."""
 
 ADDRESSES = 2
-"""The number of a neighbor's addresses to try."""
+"""The number of a neighbor's addresses to try.
+
+Each one that drops packets costs CONNECT_S, for which all ranks wait.
+"""
 
 HELLO_S = 0.3
-"""The timeout of one peer's hello."""
+"""The timeout of one peer's hello; short, so that a silent stranger cannot use up HANDSHAKE_S."""
 
 HANDSHAKE_S = 2.0
 """The timeout of the whole handshake."""
 
 BACKLOG = 64
+"""Connections wait here until all ranks have dialed, so strangers must not fill the queue."""
 
 ENDING_S = 1.0
 """How long to wait for the job's abort after a neighbor has ended, which may have said why."""
@@ -91,7 +98,10 @@ class Terms(NamedTuple):
     host_without_interface: str
 
     def merged(self, higher: Terms) -> Terms:
-        """Return the terms of both groups of ranks."""
+        """Return the terms of both groups of ranks.
+
+        One all-reduce by this function gives all ranks the same terms, so all give up or go on.
+        """
         return Terms(
             key=self.key,
             can_listen=self.can_listen and higher.can_listen,
@@ -103,8 +113,8 @@ class Terms(NamedTuple):
 class TcpConnections:
     """One rank's connections.
 
-    They are closed when this object is collected; at exit by the kernel, since a thread may use
-    them.
+    They are closed when this object is collected. At exit they are left to the operating system,
+    since another thread may still send over them.
 
     Attributes:
         descriptors: of the connections to the right neighbor and from the left one; empty on a
@@ -119,6 +129,7 @@ class TcpConnections:
         self.has_zero_copy = has_zero_copy
         for connection in sockets:
             keyed.configure(connection)
+        # The native executor uses the bare descriptors, which no socket object may close.
         self.descriptors = [connection.detach() for connection in sockets]
         self.close = weakref.finalize(self, _close, self.descriptors)
         self.close.atexit = False
@@ -128,7 +139,8 @@ class TcpConnections:
 def may_connect() -> bool:
     """Return whether this rank may try connections.
 
-    Under --elastic they would have to report failures too.
+    Under --elastic they would have to report failures too, which only MPI does. With RDMA, MPI has
+    a faster network than TCP.
     """
     if os.environ.get("HPCAI_CONNECTIONS") == "0":
         return False
@@ -146,6 +158,7 @@ def connect(transport: Transport, rail: Rail | None) -> TcpConnections | None:
     """
     descriptors.make_room()
     allowed = interfaces.allowed()
+    # `allowed` is None without limits, and empty if the limits leave this host no interface.
     listener = keyed.listener(BACKLOG) if rail is not None and allowed != {} else None
     with listener or contextlib.nullcontext(), contextlib.ExitStack() as opened:
         local = host.this_process(listener.getsockname()[1] if listener else 0)
@@ -160,6 +173,7 @@ def connect(transport: Transport, rail: Rail | None) -> TcpConnections | None:
             host_without_interface=local.host if lacks_interface else "",
         )
         terms: Terms = transport.allreduce_object(local_terms, Terms.merged)
+        # A ring with a gap is useless, so all ranks give up before any of them dials.
         if not terms.can_listen:
             _name_missing_interface(transport, terms.host_without_interface)
             return None
@@ -195,6 +209,7 @@ def _handshake(
         return [] if all_accepted else None
     rank = transport.rank
     hello = _hello(key, rank, rail.peer(1))
+    # All can dial before any accepts, since the listener's backlog completes the connection.
     outgoing = _dial(endpoints, hello, opened)
     all_dialed = votes.all_true(transport, outgoing is not None)
     if not all_dialed or outgoing is None:
@@ -208,7 +223,10 @@ def _handshake(
 
 
 def announce(transport: Transport, connections: TcpConnections, speedup: float) -> None:
-    """Say that the connections were chosen, once in a job."""
+    """Say that the connections were chosen, once in a job.
+
+    Users must learn that their traffic bypasses MPI, and how to turn that off.
+    """
     if not reach.is_announced:
         _notify(
             transport,
@@ -221,6 +239,8 @@ def announce(transport: Transport, connections: TcpConnections, speedup: float) 
 
 def _name_missing_interface(transport: Transport, host_name: str) -> None:
     """If a host lacks the interface that the user has named, say so, and never connect again.
+
+    Other reasons not to listen pass in silence, but this one is a mistake in the user's setting.
 
     host_name: that host; empty if there is none.
     """
@@ -235,7 +255,10 @@ def _name_missing_interface(transport: Transport, host_name: str) -> None:
 
 
 def _give_up(transport: Transport) -> None:
-    """Use messages for long arrays for the rest of the job."""
+    """Use messages for long arrays for the rest of the job.
+
+    An attempt behind a firewall takes seconds, which every new communicator would pay again.
+    """
     reach.closed = True
     _notify(
         transport,
@@ -245,17 +268,23 @@ def _give_up(transport: Transport) -> None:
 
 
 def _notify(transport: Transport, text: str) -> None:
+    """Print a notice on rank 0 of the world, so that many groups do not each print it."""
     if transport.ranks[transport.rank] == 0:
         log.notice(text)
 
 
 def _hello(key: bytes, source: int, to: int) -> bytes:
-    """Return the first bytes that rank `source` sends to rank `to`."""
+    """Return the first bytes that rank `source` sends to rank `to`.
+
+    It proves the key without sending it. It names both ranks, so a rank that dials a wrong address
+    is not taken for the neighbor of whoever listens there.
+    """
     return keyed.digest(key, f"from {source} to {to}".encode())
 
 
 def _endpoints(remote: Offer, local: host.Process) -> list[tuple[str, int]]:
     """Return where to try a neighbor."""
+    # In the same network namespace, loopback works whatever the interfaces are.
     if remote.network == host.network_id():
         return [("127.0.0.1", remote.process.port)]
     return remote.process.remote_endpoints(local)[:ADDRESSES]
@@ -264,7 +293,10 @@ def _endpoints(remote: Offer, local: host.Process) -> list[tuple[str, int]]:
 def _dial(
     endpoints: Sequence[tuple[str, int]], hello: bytes, opened: contextlib.ExitStack
 ) -> socket.socket | None:
-    """Connect to the first endpoint that answers, and send the hello."""
+    """Connect to the first endpoint that answers, and send the hello.
+
+    A failure returns None and does not raise, since this rank must still join the vote.
+    """
     for endpoint in endpoints:
         with contextlib.suppress(OSError), contextlib.ExitStack() as attempt:
             connection = attempt.enter_context(
@@ -279,10 +311,14 @@ def _dial(
 def _accept(
     listener: socket.socket, key: bytes, hello: bytes, opened: contextlib.ExitStack
 ) -> socket.socket | None:
-    """Accept and answer the connection that sends this hello. Reject other peers."""
+    """Accept and answer the connection that sends this hello. Reject other peers.
+
+    Anybody can reach the port, so a stranger must neither end the handshake nor prolong it.
+    """
     deadline = time.monotonic() + HANDSHAKE_S
     with contextlib.suppress(OSError):
         while time.monotonic() < deadline:
+            # Above 0, since 0 would make the socket non-blocking, and less is an error.
             listener.settimeout(max(0.001, deadline - time.monotonic()))
             peer, _ = listener.accept()
             with contextlib.ExitStack() as attempt, contextlib.suppress(OSError):
@@ -295,7 +331,10 @@ def _accept(
 
 
 def _verify_reply(peer: socket.socket, key: bytes, hello: bytes) -> bool:
-    """Return whether the reply on this connection proves that the neighbor has the key too."""
+    """Return whether the reply on this connection proves that the neighbor has the key too.
+
+    Otherwise arrays could go to any program that listens at the dialed address.
+    """
     with contextlib.suppress(OSError):
         peer.settimeout(HANDSHAKE_S)
         reply = keyed.receive(peer, keyed.DIGEST_BYTES, HANDSHAKE_S)
@@ -304,10 +343,12 @@ def _verify_reply(peer: socket.socket, key: bytes, hello: bytes) -> bool:
 
 
 def _close(connections: Sequence[int]) -> None:
+    """Close the descriptors. A method would keep its object alive through the finalizer."""
     for descriptor in connections:
         os.close(descriptor)
 
 
+# Weak, so that the connections of a dropped communicator are still closed.
 _open_connections = weakref.WeakSet[TcpConnections]()
 
 

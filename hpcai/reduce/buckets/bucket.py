@@ -3,6 +3,12 @@
 It computes the same bits as `by_parts` of `policy(error_feedback(reducer))`, but its residuals,
 step count and cost are plain attributes, so that checkpoints, recovery and reports read them
 directly.
+
+A *residual* is what a codec has dropped; error feedback adds it to the next gradient. A *wire
+format* is a codec that runs inside the all-reduce (ops/wire.py), and takes its bucket as *runs*:
+stretches of memory that need not be adjacent. Between nodes, a node first sums its ranks'
+gradients, and each rank encodes only *shares* of that sum. With `by_scatter`, the *owner* of a
+chunk encodes the chunk's mean once more, and so has a second residual.
 """
 
 from __future__ import annotations
@@ -43,7 +49,11 @@ MAX_CODED = 1e30
 
 
 def can_compress(runs: Iterable[Array], xp: Any, is_wire: bool) -> bool:
-    """Return whether these f32 arrays are finite, and for a wire format not huge."""
+    """Return whether these f32 arrays are finite, and for a wire format not huge.
+
+    A NaN that entered a residual would spoil all later steps. A wire format also adds the values of
+    many ranks before it encodes, so it needs room below f32's limit.
+    """
     limit = MAX_CODED if is_wire else math.inf
     largest = largest_on_host(runs) if xp is np else largest_on_gpu(runs, xp)
     return largest < limit
@@ -54,6 +64,7 @@ def _aligned_zeros(xp: Any, length: int, dtype: np.dtype) -> Array:
     if xp is not np:
         zeros: Array = xp.zeros(length, dtype)
         return zeros
+    # np.zeros leaves the pages unwritten, so the shares of other ranks take no memory.
     zeros = np.zeros(length + CACHE_LINE // dtype.itemsize, dtype)
     start = -native.address(zeros) % CACHE_LINE // dtype.itemsize
     return zeros[start : start + length]
@@ -83,6 +94,7 @@ class BucketPart:
     is_logged: bool = field(default=False, init=False)
 
     def __post_init__(self) -> None:
+        # The call is made directly, since `Reducer.reduce` takes neither runs nor a random key.
         self.call = wire.call_of_reducer(self.reducer, self.size)
 
     @property
@@ -91,7 +103,10 @@ class BucketPart:
         return int(self.where.stop - self.where.start)
 
     def init(self, x: Array, comm: Collectives | None) -> None:
-        """Allocate the state and the residual; with `comm`, only what this rank of it encodes."""
+        """Allocate the state and the residual; with `comm`, only for what this rank encodes.
+
+        `comm` is for GPUs, where memory that is never written still counts.
+        """
         xp = namespace(x)
         self.state = self.reducer.init(x)
         length = x.size
@@ -99,6 +114,7 @@ class BucketPart:
             layout = layout_of(comm)
             if isinstance(self.state, ScatterState):
                 owned = owner_chunk(layout, x.size, comm.rank)
+                # A view would keep the array of full length alive.
                 self.state = self.state._replace(owed=self.state.owed[owned].copy())
             if self.feedback and (shares := self._encoded_shares(layout, comm.rank)):
                 held = tuple((share.start, share.stop) for share in shares)
@@ -119,16 +135,19 @@ class BucketPart:
     def node_shares(self, layout: NodeLayout, rank: int) -> list[slice]:
         """Return the slices of the part for which `rank` holds its node's residual.
 
-        There are none if every rank has its own residual; otherwise at least an empty one.
+        The list is empty if every rank has its own residual. A rank that encodes nothing of its
+        node's sum gets one empty slice, so that callers can tell the two cases apart.
         """
         return [] if self.residual is None else self._encoded_shares(layout, rank)
 
     def _encoded_shares(self, layout: NodeLayout, rank: int) -> list[slice]:
+        """As `node_shares`, but usable before the residual exists: `init` needs its length."""
         if not has_two_levels(layout):
             return []
         if self.call is not None:
             return wire.residual_slices(layout, rank, self.call) or [by_node.EMPTY]
         chunks = chunks_of(self.reducer)
+        # This reducer encodes on every rank, as PowerSGD does, and not the node's sum.
         if chunks is None:
             return []
         _, local_rank = layout.locate(rank)
@@ -141,6 +160,7 @@ class BucketPart:
         shares = self.node_shares(layout, rank)
         stop = 0
         for share in shares:
+            # A host's residual covers the whole part; a GPU's has only the shares, back to back.
             start = share.start if self.residual.size == self.size else stop
             stop = start + share.stop - share.start
             yield "residual", ResidualSpan(share.start, self.residual[start:stop], layout.size)
@@ -187,6 +207,8 @@ class BucketReducer:
         self.seed = seed
         self.names = names
         self._exempt = exempt
+        # A rank's chunk is a slice of the whole bucket, so only a bucket of one part can take a
+        # reduce-scatter. Several parts take an all-reduce each.
         call = parts[0].call if len(parts) == 1 else None
         self.is_wire = call is not None
         self.scatters = is_sharded and self.is_wire
@@ -214,8 +236,10 @@ class BucketReducer:
         first = self.parts[0]
         if runs and first.call:
             first.call = replace(first.call, runs=runs)
+            # x has only the packed arrays. A stand-in gives the full length, and takes no memory.
             x = namespace(x).broadcast_to(namespace(x).empty(1, x.dtype), (first.where.stop,))
         for part in self.parts:
+            # A shorter part is never compressed, so it needs no residual.
             if x[part.where].size >= self.smallest:
                 part.init(x[part.where], None if namespace(x) is np else comm)
 
@@ -235,10 +259,13 @@ class BucketReducer:
                 stays. None saves the checks, where a NaN ends the run or no residual is kept.
             uncoded: flat GPU arrays of floats that are averaged too, without compression.
         """
+        # These arrays join the call of a wire format, which saves the hosts a meeting. If this step
+        # makes no such call, they need all-reduces of their own.
         if uncoded and not (is_finite and self.is_wire and self._compresses(self.parts[0])):
             for array in uncoded:
                 comm.allreduce(array, "mean")
             uncoded = ()
+        # The caller may skip this step, so it must leave no trace in the residuals or the count.
         if is_finite is False:
             self._reduce_exactly([x, *apart], comm)
             return
@@ -252,6 +279,8 @@ class BucketReducer:
         if namespace(x) is not np and self.steps >= self.warmup:
             self._last_layout = layout
         self.steps += 1
+        # Finite values can overflow in a codec such as a cast to f16; MAX_CODED rules that out for
+        # wire formats. The mean is equal on all ranks, so they decide alike without a vote.
         if is_finite and not self.is_wire and not math.isfinite(largest_magnitude(x)):
             self.init(x, comm=comm)  # on all ranks; the residuals may have overflowed too
             if comm.rank == 0 and not self._has_warned:
@@ -262,14 +291,21 @@ class BucketReducer:
             self._has_warned = True
 
     def _compresses(self, part: BucketPart) -> bool:
+        """Return whether this step compresses the part; see `smallest` and `warmup`."""
         return part.size >= self.smallest and self.steps >= self.warmup
 
     def _reduce_exactly(self, runs: Sequence[Array], comm: Any) -> None:
+        """Average without a codec, by the same kind of collective as a compressed step."""
         collective = comm.reduce_scatter if self.scatters else comm.allreduce
         for run in runs:
             collective(run, "mean")
 
     def _reduce_with_exempt(self, x: Array, comm: Collectives, uncoded: Sequence[Array]) -> None:
+        """Average the exempt slices exactly, and the whole bucket by its codec.
+
+        The bucket stays in one piece, so that it can take a reduce-scatter. The exempt slices pass
+        through the codec as zeros, and then get their exact means.
+        """
         views = [x[where] for where in self._exempt]
         means = comm.allreduce(namespace(x).concatenate(views), "mean")
         for view in views:
@@ -289,8 +325,11 @@ class BucketReducer:
                 self._reduce_exactly([values, *apart], comm)
                 continue
             if part.call is not None:
+                # Only in the first compressed step, since the padding never changes.
                 if self.steps == self.warmup and comm.rank == 0:
                     wire.warn_of_padding(comm.layout, part.call)
+                # Rounding errors average out only if they are independent, so each step, each
+                # repetition within a step and each rank has its own key.
                 key = wire.random_key(self.seed, self.steps, self.repeat * comm.size + comm.rank)
                 more = {"uncoded": uncoded} if uncoded else {}  # only a Communicator takes them
                 comm.compressed_mean(part.call, [values, *apart], part.residual, key, **more)
@@ -314,6 +353,7 @@ class BucketReducer:
 
         Collective.
         """
+        # Bytes are counted in the calls that the reducer makes, so a user's codec needs no formula.
         with self.cost.of(comm, algorithm) as counting:
             self.reduce(x, counting, is_finite=is_finite)
 
@@ -321,6 +361,8 @@ class BucketReducer:
         self, start: int, layout: NodeLayout, rank: int
     ) -> Iterator[tuple[str, ResidualSpan]]:
         """Yield views of a rank's residuals, if the bucket begins at `start` of the flat gradient.
+
+        Positions in the flat gradient let a resume move residuals to other buckets and ranks.
 
         Each has its name in checkpoints: "memory" for a rank's, "residual" for its share of a
         node's, and "owed" for a chunk owner's.
@@ -345,6 +387,7 @@ class BucketReducer:
                 case [own, owed] if part.owner_residual is not None:
                     total = own.values.copy()
                     owned = total[owed.start - own.start :][: owed.values.size]
+                    # An owner's residual belongs to the mean; as one rank's, it is P times that.
                     owned += np.float32(comm.size) * owed.values
             norm = float(np.linalg.norm(total))
             if part.node_shares(layout, comm.rank):
@@ -355,7 +398,7 @@ class BucketReducer:
     def encoded_norm(self, x: Array, comm: Collectives) -> float:
         """Return the norm of those elements of the bucket x that `residual_norm` covers.
 
-        The chunks of other rails are left out.
+        The summary divides the two norms, so both must leave out what other ranks encode.
         """
         layout = layout_of(comm)
         norms = []
@@ -374,6 +417,7 @@ class BucketReducer:
         sent_bytes = 0.0
         for part in self.parts:
             n = part.size
+            # `<=`, since `steps` already counts the last reduction.
             is_exact = n < self.smallest or self.steps <= self.warmup
             reducer = exact() if is_exact else part.reducer
             sent_bytes += bytes_between_nodes(layout, reducer, n, xp)
@@ -389,6 +433,8 @@ class BucketReducer:
 
     def counters(self) -> Any:
         """Return the step count and the codecs' counters, as JSON for a checkpoint's manifest."""
+        # Some codecs draw their random numbers from a counter, and the warm-up depends on `steps`.
+        # So a resume needs both to continue with the same bits.
         return counters(self._stored_form())
 
     def load_counters(self, saved: Any) -> None:
@@ -411,6 +457,8 @@ class BucketReducer:
 
         Each part is (steps, state), or (steps, (None, state)) with error feedback. A single part is
         not wrapped in a tuple of parts.
+
+        Released checkpoints have this nesting, that of the composed public reducers.
         """
         forms = []
         for part in self.parts:
@@ -421,7 +469,10 @@ class BucketReducer:
 
 @advisory()
 def _log_codec(part: BucketPart, values: Array, comm: Any) -> None:
-    """Name a codec without a wire format, of which the communicator sees only plain calls."""
+    """Tell HPCAI_LOG of a codec without a wire format.
+
+    The communicator sees only plain collectives of such a codec, and so cannot name it.
+    """
     if isinstance(comm, Communicator) and comm.size > 1:
         feedback = " with error feedback" if part.feedback else ""
         way = f"reducer {part.reducer.name}{feedback}"
@@ -429,7 +480,10 @@ def _log_codec(part: BucketPart, values: Array, comm: Any) -> None:
 
 
 def shared_arrays(state: State) -> list[Array]:
-    """Return the arrays in a reducer's state of nested tuples, except for the owner's residual."""
+    """Return the arrays in a reducer's state of nested tuples, except for the owner's residual.
+
+    That residual differs between ranks, so checkpoints store it with the other residuals.
+    """
     if isinstance(state, ScatterState):
         return shared_arrays((state.first, state.second))  # the codec states of both encodings
     if isinstance(state, tuple):
@@ -438,18 +492,25 @@ def shared_arrays(state: State) -> list[Array]:
 
 
 def counters(state: State) -> Any:
-    """Return a reducer's state as JSON, with None in place of each array."""
+    """Return a reducer's state as JSON, with None in place of each array.
+
+    A manifest holds only JSON; `shared_arrays` returns the arrays, which are stored apart.
+    """
     if isinstance(state, tuple):
         return [counters(child) for child in state]
     return None if is_array(state) else state
 
 
 def with_counters(state: State, saved: Any) -> State:
-    """Return `state` with its integers taken from `saved`, wherever both have the same shape."""
+    """Return `state` with its integers taken from `saved`, wherever both have the same shape.
+
+    Whatever does not fit is ignored, so that a run can resume with another codec.
+    """
     if isinstance(state, tuple) and isinstance(saved, list) and len(saved) == len(state):
         children = [
             with_counters(child, saved_child)
             for child, saved_child in zip(state, saved, strict=True)
         ]
+        # JSON has turned named tuples into lists, but reducers read their fields by name.
         return type(state)(*children) if hasattr(state, "_fields") else tuple(children)
     return saved if type(state) is type(saved) is int else state

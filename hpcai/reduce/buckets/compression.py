@@ -1,4 +1,8 @@
-"""Builds a reducer for each bucket of a flat gradient."""
+"""Builds a reducer for each bucket of a flat gradient.
+
+A *bucket* is a slice of the gradient that is averaged at once. A *slot* is one array's place in the
+gradient. A *part* is a sequence of neighboring slots with the same codec.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,11 @@ FOR_SHARDS = {
     "int8": "int8sr",
     "int4": "int4sr",
 }
-"""What a codec becomes if gradients are sharded, where a residual would take the saved memory."""
+"""What a codec becomes if gradients are sharded, where a residual would take the saved memory.
+
+Without a residual, rounding to the nearest integer would lose small values for good. Stochastic
+rounding has no bias, so it takes that place.
+"""
 
 
 class BucketCompression(NamedTuple):
@@ -48,7 +56,10 @@ class BucketCompression(NamedTuple):
 def bucket_reducers(
     compression: BucketCompression, layout: Layout, buckets: Sequence[slice], ranks: int
 ) -> list[BucketReducer]:
-    """Return a reducer for each bucket of the layout, for this number of ranks."""
+    """Return a reducer for each bucket of the layout, for this number of ranks.
+
+    Each bucket has its own residuals and state, since buckets are reduced at different times.
+    """
     return [_bucket_reducer(compression, layout, bucket, ranks) for bucket in buckets]
 
 
@@ -62,14 +73,18 @@ def _bucket_reducer(
     codecs = {slot: compression.codec_of(slot.name) for slot in slots}
     exempt = _exempt_slots(codecs) if compression.is_sharded else []
     groups = [(codec, list(members)) for codec, members in groupby(slots, codecs.__getitem__)]
+    # One part for the whole bucket, since only then can it take a reduce-scatter.
     if exempt:
         groups = [(next(codec for codec, _ in groups if codec != "none"), slots)]
+    # A part ends where the next begins, so the parts also cover the padding between arrays.
     bounds = [members[0].start for _, members in groups] + [bucket.stop]
     parts = []
     for (codec, members), start, stop in zip(groups, bounds, bounds[1:], strict=False):
         if isinstance(codec, Codec):
             reducer = reducer_of(codec, ranks)
         else:
+            # PowerSGD needs the shapes, and a wire format begins a new block at each array. The
+            # reducer gets no error feedback, since the part keeps the residual itself.
             places = [(slot.start - start, slot.shape) for slot in members]
             reducer = by_name(codec, ranks, places=places, seed=compression.seed, feedback=False)
         feedback = compression.error_feedback and codec not in WITHOUT_RESIDUAL
@@ -89,7 +104,8 @@ def _bucket_reducer(
 def _exempt_slots(codecs: dict[Slot, str | Codec]) -> list[Slot]:
     """Return the arrays without a codec, if the others have one wire format and most elements.
 
-    Parts take all-reduces, so a reduce-scatter of the whole bucket then sends fewer bytes.
+    A bucket of several parts takes all-reduces, which send twice the bytes of a reduce-scatter.
+    If the exact arrays are few, it is cheaper to scatter the whole bucket and send them again.
     """
     exempt = [slot for slot, codec in codecs.items() if codec == "none"]
     others = set(map(str, codecs.values())) - {"none"}

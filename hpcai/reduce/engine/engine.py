@@ -6,8 +6,12 @@
     BucketReducer                             codecs, residuals, non-finite steps, counts
     comm                                      one call a bucket
 
-The trainer and FSDP2 have flat buckets already, and do not use it. Their compressed buckets enter
-at `BucketReducer`, as all do; an uncompressed bucket of the trainer is one call of comm.
+The trainer and FSDP2 have flat buckets already, and need no engine. Their compressed buckets
+enter at `BucketReducer`; an uncompressed bucket of the trainer is one call of comm.
+
+A *group* is a set of arrays that one call averages. The *vote* is a short all-reduce in which the
+ranks report mistakes, weights and NaN. A *residual* is what a codec has dropped; error feedback
+adds it to the next gradient.
 """
 
 from __future__ import annotations
@@ -72,7 +76,11 @@ BLOCKING = Caller()
 
 
 def checked_codec(compress: Any, seed: int = 0) -> str | Codec:
-    """Return a user's argument `compress`, with "none" for None. Raises: UsageError."""
+    """Return a user's argument `compress`, with "none" for None. Raises: UsageError.
+
+    Groups are made only when gradients arrive. This check reports a wrong name at once, where the
+    user has passed it.
+    """
     if compress is None:
         return "none"
     if not isinstance(compress, str | Codec):
@@ -84,12 +92,17 @@ def checked_codec(compress: Any, seed: int = 0) -> str | Codec:
         if isinstance(compress, str) and compress != "auto":
             by_name(compress, ranks=1, seed=seed)  # built only to validate the name and the seed
     except (UsageError, ValueError) as error:
+        # The table of codecs names the option --compress, but this user passed an argument.
         raise UsageError(str(error).removeprefix("--")) from None
     return compress
 
 
 def _trial_specs(specs: Sequence[GradientSpec], n: int) -> list[GradientSpec]:
-    """Return flat arrays like the first of these, with the last resized to a total of n."""
+    """Return flat arrays of n elements in all, with the lengths of `specs` as far as n reaches.
+
+    The trial of "auto" has a length of its own. It keeps the arrays' lengths, since those decide
+    which arrays are packed. The last array takes the elements that remain.
+    """
     taken = []
     for spec in specs:
         length = n if spec is specs[-1] else min(n, prod(spec.shape))
@@ -135,8 +148,12 @@ class GradientEngine:
 
     def restore(self, state: EngineState) -> None:
         """Drop the groups. The next ones continue from this state."""
+        # Groups are made later, one by one, and each pops its residuals. Hence the copy of the
+        # dict.
         self.groups: dict[Hashable, GradientGroup] = {}
         self.restored = replace(state, residuals=dict(state.residuals))
+        # Counters and factors belong to one codec and one cut into buckets. A residual is gradient
+        # that has not been applied yet, so it stays valid under any settings.
         if state.settings not in (None, self.settings):
             self.restored = EngineState(shapes=state.shapes, residuals=self.restored.residuals)
 
@@ -148,7 +165,8 @@ class GradientEngine:
         xp: Any,
         **counts: Any,
     ) -> GradientGroup:
-        """Return a group without state. Collective. counts: those that replace the engine's."""
+        """Return a group without state. Collective. `counts` override the engine's own."""
+        # The codec is chosen for each array, so that short ones stay exact beside long ones.
         codecs = {
             spec.name: codec if prod(spec.shape) >= self._shortest else "none" for spec in specs
         }
@@ -161,8 +179,11 @@ class GradientEngine:
         """Return the codec. Collective the first time that "auto" meets several nodes."""
         if self._compress != "auto":
             return self._compress
+        # On one node no byte crosses the network, so a codec would only cost time.
         if len(comm.layout.nodes) == 1 or not specs:
             return "none"
+        # The trial makes the calls of a real step, on the same kind of memory; a bare all-reduce
+        # would miss the packing and the search for NaN. Its gradient is one array, of one dtype.
         allocate = comm.symmetric_empty if caller.is_symmetric and xp is np else xp.empty
         dtype = max(specs, key=lambda spec: prod(spec.shape)).dtype
         alike = [spec._replace(dtype=dtype, on_gpu=xp is not np) for spec in specs]
@@ -171,12 +192,15 @@ class GradientEngine:
             timed = _trial_specs(alike, n)
             layout = flat_layout(timed)
             arrays = arena.views(advice.synthetic_gradient(allocate, layout.size, dtype), layout)
+            # A warm-up or a minimum length would skip the codec that is to be timed.
             group = self._new_group(codec, timed, comm, xp, min_elements=0, warmup_steps=0)
             return lambda: group.reduce(GradientArrays(list(arrays), list(arrays.values())))
 
+        # The choice is part of the state: a second timing, for another group or after a resume,
+        # could choose another codec and change the results.
         if not self.restored.choice:
             elements = sum(prod(spec.shape) for spec in specs)
-            # Its exact means of 16-bit floats may send f32, so bf16 is always worth a trial.
+            # f32 whatever the dtype: exact means of 16-bit floats may send f32, so bf16 can gain.
             self.restored.choice = advice.fastest_format(
                 comm, elements, xp, np.float32, prepare, caller.overlaps
             )
@@ -190,13 +214,19 @@ class GradientEngine:
         xp: Any,
         caller: Caller = BLOCKING,
     ) -> None:
-        """Make a group of these arrays. If another has one of them, drop all others. Collective.
+        """Make a group of these arrays. Collective.
+
+        If an earlier group has one of the arrays, the caller has regrouped them, as DDP does when
+        it rebuilds its buckets. All groups are then dropped, and their state passes to the new
+        ones.
 
         Raises: UsageError, on all ranks, if they differ in arrays or settings.
         """
         descriptions = {spec.name: str(spec) for spec in specs}
         if any(spec.name in descriptions for group in self.groups.values() for spec in group.specs):
             self.restore(self.state())
+        # Ranks that differ here would make different collectives below, and get a mismatch that
+        # does not name the cause.
         comm.require_same(
             "make and restore the reducer alike on all ranks",
             **self.settings,
@@ -206,6 +236,7 @@ class GradientEngine:
 
         codec = self._codec(specs, comm, xp, caller)
         group = self._new_group(codec, specs, comm, xp)
+        # Arrays in a codec's state are saved as equal on all ranks, which a user's need not be.
         if isinstance(codec, Codec) and any(reducer.shared_arrays() for reducer in group.reducers):
             raise UsageError(
                 f"compress: expected None or integers as the state of {codec.name}, got arrays; "
@@ -216,6 +247,7 @@ class GradientEngine:
 
     def _resume(self, group: GradientGroup) -> None:
         """Give a new group its part of the restored state. Collective."""
+        # Buckets are numbered through all groups, in the order in which the groups were added.
         state = self.restored
         for number, reducer in enumerate(group.reducers, len(self._reducers())):
             if number < len(state.counters):
@@ -223,21 +255,26 @@ class GradientEngine:
             of_arrays = (state.shared[name] for name in reducer.names if name in state.shared)
             for index, array in enumerate(reducer.shared_arrays()):
                 stored = state.shared.get(f"{number}.{index}", next(of_arrays, None))
+                # A factor of another size belongs to other arrays; the new one keeps its start.
                 if stored is not None and stored.size == array.size:
                     assign(array, stored.reshape(array.shape))
         own = {spec.name: state.residuals.pop(spec.name, []) for spec in group.specs}
         group.take_residuals(residuals.joined(own, group.layout))
 
     def _reducers(self) -> list[BucketReducer]:
+        """Return the reducers of all groups. A reducer's index is its number in the state."""
         return [reducer for group in self.groups.values() for reducer in group.reducers]
 
     def state(self) -> EngineState:
         """Return this rank's state. Its residuals may be views, which the next mean changes."""
         restored = self.restored
         has_state = any(group.has_state for group in self.groups.values())
+        # Without a codec there is nothing to save, not even the settings.
         if not (has_state or restored.residuals or restored.choice or restored.counters):
             return EngineState()
         reducers = self._reducers()
+        # What no group has taken yet is saved again. Otherwise a checkpoint between a resume and
+        # the first step would lose it.
         state = EngineState(
             self.settings,
             restored.choice,

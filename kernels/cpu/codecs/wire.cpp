@@ -1,4 +1,9 @@
 // Plain loops of constant length, which the compiler vectorizes for each instruction set.
+//
+// A *block* of 256 elements travels as a *record*: a scale, and words with a *field* of a few bits
+// for each element (hpcai/wire.hpp). *Terms* are other nodes' records, which are added. The
+// *residual* keeps the rounding error if kKeeps. A *piece* is a stretch of one array. All versions
+// must give the bits of kernels/cuda/wire.cu and of hpcai/ops/reference/wire.py.
 #include "wire.hpp"
 
 #if defined(HPCAI_AVX2)
@@ -16,17 +21,19 @@ namespace hpcai::cpu {
 namespace {
 
 using namespace wire;
+// Records lie in buffers of bytes, which strict aliasing would not let us read as words.
 typedef std::uint32_t Word __attribute__((may_alias));
 constexpr int kBlock = kTileElements;
 
-// Hardware prefetching stops at each page, and rests while a block is rounded. So the loops prefetch
-// a share of a later block for each cache line of a record, and memory is busy all the time.
+// Hardware prefetching stops at each page, and rests while a block is rounded. So the loops
+// prefetch a share of a later block for each cache line of a record, and memory is always busy.
 constexpr int kAhead = 3 * kBlock;
 constexpr int kRecordsAhead = 8;
 
 template <class Format>
 constexpr int kLineWords = std::min(16, kWords<Format>);
 
+// Prefetch as much of a later block as one cache line of the record stands for; see kAhead.
 template <class Format>
 HPCAI_TILE void prefetch_share(const float* block, int word) {
     constexpr int kFields = 32 / Format::kBits;
@@ -34,6 +41,7 @@ HPCAI_TILE void prefetch_share(const float* block, int word) {
         __builtin_prefetch(block + kAhead + word * kFields + i);
 }
 
+// Prefetch all that a later block's encoding reads and writes.
 template <class Format, bool kKeeps>
 HPCAI_TILE void prefetch_for_encoding(const float* x, const float* residual, const Word* record,
                                       int word) {
@@ -43,6 +51,8 @@ HPCAI_TILE void prefetch_for_encoding(const float* x, const float* residual, con
     __builtin_prefetch(record + word + kRecordsAhead * kWords<Format>, 1);
 }
 
+// As integers, magnitudes keep their order, and a NaN is larger than all. So one integer maximum
+// finds both the scale and any NaN.
 HPCAI_TILE std::int32_t magnitude_bits(float x) { return std::int32_t(bits_of(x) & ~kSignBit); }
 
 // The records of one block in all terms.
@@ -58,6 +68,7 @@ struct Terms {
 
 #if defined(HPCAI_AVX2)
 // The low halves of eight words, and then their high halves.
+// F16C converts only adjacent 16-bit values.
 __attribute__((target(HPCAI_AVX2))) HPCAI_TILE __m256i halves_of(const Word* words) {
     const __m256i x = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(words));
     const __m256i order = _mm256_broadcastsi128_si256(
@@ -155,6 +166,8 @@ __attribute__((target(HPCAI_AVX2))) void round_to_fp8(const float* values, float
 #endif
 
 // out = weight * the decoded records, added in their order; with kAdds, to what `out` holds.
+// Several records in one call share a pass over `out`. A sum starts at -0, which unlike +0 changes
+// no term, not even a negative zero.
 template <class Format, bool kAdds, class... Record>
 HPCAI_TILE void decode_records(float* __restrict out, float weight,
                                const Record* __restrict... records) {
@@ -182,7 +195,8 @@ HPCAI_TILE void decode_records(float* __restrict out, float weight,
     }
 }
 
-// In the order of a warp's sum. Terms are divided by 256, so that the sum cannot overflow.
+// The scale of the 1-bit format. It adds in the order of a warp's sum, so that a GPU gets the same
+// bits. The magnitudes are divided by 256, so that their sum cannot overflow.
 HPCAI_TILE float mean_magnitude(const float* values, int n) {
     float part[32] = {};
     for (int j = 0; j < kBlock; j += 32)
@@ -200,6 +214,7 @@ HPCAI_TILE void encode_block(const float* __restrict x, float* __restrict residu
     constexpr int W = kWords<Format>;
     alignas(64) float values[kBlock];
     std::int32_t top = 0;
+    // Without terms, the loop that loads the values also finds their maximum, which saves a pass.
     if (!terms.count) {
 #pragma GCC unroll 8
         for (int e = 0; e < kBlock; ++e) {
@@ -217,10 +232,14 @@ HPCAI_TILE void encode_block(const float* __restrict x, float* __restrict residu
             decode_records<Format, true>(values, 1.0f, terms[t]);
             asm volatile("" ::: "memory");  // else GCC joins two turns, and vectorizes neither
         }
+        // The terms' padding need not decode to zero, as in the 1-bit format, and must not set the
+        // scale.
         std::fill(values + n, values + kBlock, 0.0f);
 #pragma GCC unroll 8
         for (int e = 0; e < kBlock; ++e) top = std::max(top, magnitude_bits(values[e]));
     }
+    // An error here would leave the other ranks waiting, so the block decodes to NaN on all of
+    // them. The residual stays as it is, or the NaN would spoil all later steps.
     if (__builtin_expect(std::uint32_t(top) >= kOverflow, 0)) {
         record[0] = kNan;
         std::memset(record + 1, 0, W * sizeof(Word));
@@ -256,7 +275,8 @@ HPCAI_TILE void encode_block(const float* __restrict x, float* __restrict residu
     }
 }
 
-// A short last block goes through padded copies.
+// A short last block goes through padded copies, so that all loops keep their constant length.
+// Random numbers depend on the position alone, so neither threads nor messages change a bit.
 template <class Format, bool kKeeps>
 HPCAI_TILE void encode_piece(Piece piece, Terms terms, const float* x, float* residual,
                              unsigned char* out, std::uint32_t key) {
@@ -283,6 +303,8 @@ HPCAI_TILE void encode_piece(Piece piece, Terms terms, const float* x, float* re
     }
 }
 
+// One term is a complete sum, and two are the records that two nodes have exchanged. A short last
+// block is decoded into a copy, since a whole one would overwrite what follows the piece.
 template <class Format>
 HPCAI_TILE void decode_piece(Piece piece, Terms terms, float* x, float weight) {
     constexpr int kRecordBytes = 4 + 4 * kWords<Format>;
@@ -300,6 +322,7 @@ HPCAI_TILE void decode_piece(Piece piece, Terms terms, float* x, float weight) {
     }
 }
 
+// Each format has its own instances, so that no inner loop tests the format or the residual.
 struct Coder {
     // [without a residual, with one]
     void (*encode[2])(Piece, Terms, const float*, float*, unsigned char*, std::uint32_t);
@@ -311,6 +334,7 @@ struct Coder {
      vectorized<decode_piece<FORMAT>>},
 constexpr Coder kCoders[] = {HPCAI_WIRE_FORMATS(CODER)};
 
+// The search for NaN before a step is encoded: the result is NaN if any element is.
 HPCAI_TILE float absmax_loop(const float* x, std::size_t n) {
     // Several streams keep more requests to memory in flight than one.
     constexpr int kStreams = 8;
@@ -349,6 +373,7 @@ void each_piece(Table table, const Code& code) {
 
 }  // namespace
 
+// Blocks are independent, so threads can share them in any way without changing a bit.
 void encode_wire(int format, const std::int64_t* numbers, const unsigned char* scratch,
                  const float* x, float* residual, unsigned char* out, std::uint32_t key) {
     const Table table{numbers};
@@ -361,10 +386,12 @@ void decode_wire(int format, const std::int64_t* numbers, const unsigned char* s
                  long divisor) {
     const Table table{numbers};
     const Terms terms{scratch, table.terms(), table.term_count()};
+    // The mean's division is folded into each record's scale, and costs no pass.
     const float weight = 1.0f / float(divisor);
     each_piece(table, [&](Piece piece) { kCoders[format].decode(piece, terms, x, weight); });
 }
 
+// The parts' maxima go through the same loop, since std::max of floats could lose a NaN.
 float absmax(const float* x, std::size_t n) {
     float of_parts[kMaxParts];
     const int parts = parts_for(n, 4);

@@ -1,3 +1,6 @@
+// Runs the steps of hpcai/comm/algorithms/schedule.py. The *opening* is the steps up to the
+// *check*, in which ranks compare the *digest*, a hash of their call. A *leader* is a node's first
+// rank. Messages travel over a *link*: MPI, or after the check hpcai's own TCP *connections*.
 #include "executor.hpp"
 
 #include <sched.h>
@@ -22,8 +25,8 @@ constexpr std::size_t kSmallScratch = 264 << 10;  // the opening's inbox has 256
 constexpr double kYieldSeconds = 0.001;
 constexpr double kNap = 0.0001;
 constexpr double kOverlapNap = 0.0004;  // the longest sleep while another thread computes
-// On a slow link that sleep is longer, since each poll interrupts the computation. Meanwhile at most
-// so many bytes arrive, which a socket's buffer holds.
+// On a slow link that sleep is longer, since each poll interrupts the computation. Meanwhile at
+// most so many bytes arrive, which a socket's buffer holds.
 constexpr double kBytesPerNap = 256 << 10;
 constexpr double kSlowLinkNap = 0.002;
 constexpr int kPollsPerNap = 16;  // since a poll of MPI may move only one packet
@@ -38,6 +41,7 @@ constexpr double kLongestMpiPause = 0.01;
 constexpr double kKeepCoreSeconds = 0.002;
 
 // Sleep, and return whether the other threads of this process made use of that.
+// The caller stops sleeping if they did not; see kKeepCoreSeconds.
 bool lend_core(double seconds) {
     const auto others_s = [] {
         return now(CLOCK_PROCESS_CPUTIME_ID) - now(CLOCK_THREAD_CPUTIME_ID);
@@ -49,6 +53,7 @@ bool lend_core(double seconds) {
 
 }  // namespace
 
+// With more ranks than cores a wait spins only briefly, since its peer may need this core.
 Executor::Executor(std::unique_ptr<Link> link, Node* node, bool crowded, bool has_spare_core)
     : messages_(std::move(link)),
       link_(messages_.get()),
@@ -65,9 +70,11 @@ Executor::~Executor() {
 // sends more than a few pages takes huge ones, since MPI pins or registers each page of a long
 // message.
 void Executor::reserve(std::size_t scratch_bytes) {
+    // After a failure the old scratch must stay mapped, as in the destructor.
     if (scratch_bytes <= scratch_bytes_ || failure_ != DONE) return;
     const bool is_huge = scratch_bytes > kSmallScratch && (!node_ || node_->rank == 0);
     const std::size_t page = is_huge ? kHugePage : kLine;
+    // A line more, since `run` shifts the scratch; and a page more, to align its start.
     const std::size_t usable = (scratch_bytes + kLine + page - 1) / page * page;
     void* memory =
         mmap(nullptr, usable + page, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
@@ -82,8 +89,11 @@ void Executor::reserve(std::size_t scratch_bytes) {
 
 Status Executor::run(const Routine& routine, std::uint64_t call_digest, unsigned char** buffers,
                      std::uint32_t key) {
+    // A wait runs signal handlers, which may call the communicator again.
     if (in_call_ || (node_ && node_->in_call())) return NESTED;
+    // Messages of the failed call may still arrive, and would be taken for this call's.
     if (failure_ != DONE) return ABANDONED;
+    // The program may flush subnormal numbers, but all ranks must get the same bytes.
     const DefaultFloatMode mode;
     in_call_ = true;
     buffers_ = buffers;
@@ -100,6 +110,8 @@ Status Executor::run(const Routine& routine, std::uint64_t call_digest, unsigned
         status = run_step(routine, step);
         if (status != DONE) break;
     }
+    // All ranks leave a mismatch together, with no message in flight, so later calls can work.
+    // After a failure `link_` stays, so that the error can name the link.
     if (status != DONE && status != MISMATCH) {
         failure_ = status;
         must_keep_array |= in_flight_ && is_checked_;
@@ -110,6 +122,7 @@ Status Executor::run(const Routine& routine, std::uint64_t call_digest, unsigned
     return status;
 }
 
+// The builder has put a WAIT before each step that needs a message, so no other step checks that.
 inline Status Executor::run_step(const Routine& routine, const Step& step) {
     unsigned char* const place = at(step.place);
     const auto bytes = std::size_t(step.nbytes);
@@ -137,6 +150,7 @@ inline Status Executor::run_step(const Routine& routine, const Step& step) {
         case WIDEN: cast(F32, routine.array_type, place, at(step.left), bytes / 4); return DONE;
         case NARROW: cast(routine.array_type, F32, place, at(step.left), bytes / 2); return DONE;
         case COMPARE:
+            // The call goes on, so that the 0 reaches all other nodes before the check.
             if (std::memcmp(place, &digest(), sizeof digest())) digest() = 0;
             return DONE;
         case CHECK: return check(routine);
@@ -145,7 +159,7 @@ inline Status Executor::run_step(const Routine& routine, const Step& step) {
     return DONE;
 }
 
-// The residual is the first buffer.
+// The residual is the first buffer. Coding is timed here, since it is interleaved with transfers.
 void Executor::code(const Routine& routine, const Step& step) {
     const double begin = now();
     const std::int64_t* const table = routine.tables.data() + step.slot;
@@ -159,6 +173,7 @@ void Executor::code(const Routine& routine, const Step& step) {
 }
 
 // Like Pack.copies in hpcai/comm/algorithms/schedule.py.
+// The rule is expanded only here, since a step for each rank would make plans grow with the job.
 void Executor::pack(const Routine& routine, const PackRule& rule) {
     for (std::int64_t i = 0; i < rule.chunks; ++i) {
         const std::int64_t chunk = rule.first_chunk + i * rule.chunk_step;
@@ -189,6 +204,7 @@ void Executor::pack(const Routine& routine, const PackRule& rule) {
 }
 
 // No message is in flight here. A rank on no rail has no connections, and no more messages.
+// The connections carry no headers, so they serve only once both ends are known to make one call.
 inline Status Executor::check(const Routine& routine) {
     is_checked_ = true;
     if (!digest()) return MISMATCH;
@@ -200,6 +216,7 @@ inline Status Executor::check(const Routine& routine) {
 }
 
 Status Executor::on_node(const Routine& routine, const Step& step) {
+    // After a mismatch the node's ranks have different steps, and must not meet again.
     if (node_differs_) return DONE;
     const auto itemsize = std::size_t(step.itemsize);
     Work work{Kind(step.kind), BYTES,           routine.op,  long(step.divisor),
@@ -214,7 +231,11 @@ Status Executor::on_node(const Routine& routine, const Step& step) {
     else
         work.set_buffers(at(step.place));
     const double waited_before = node_->barrier.waited_s.load(std::memory_order_relaxed);
+    // MPI moves messages only while it is polled. Without this, two rails could wait for each
+    // other.
     if (in_flight_) node_->barrier.advance = [this] { advance(); };
+    // Sleep at the barrier: with yields, a computation beside these steps took up to a third
+    // longer.
     node_->barrier.shares_core = work.windows && yields_core();
     const Status status = ended_on_node(node_->collective(work, node_key_), waited_before);
     node_->barrier.advance = nullptr;
@@ -228,6 +249,7 @@ void Executor::advance() {
         poll(__builtin_ctzll(in_flight_), complete);
 }
 
+// Unlike `on_node` it moves no messages, since the builder has ended them all before a fetch.
 Status Executor::fetch(const Routine& routine, const Step& step) {
     if (node_differs_) return DONE;
     const Fetch work{
@@ -239,6 +261,7 @@ Status Executor::fetch(const Routine& routine, const Step& step) {
 
 inline Status Executor::ended_on_node(Status status, double waited_before) {
     count_wait(node_->barrier.waited_s.load(std::memory_order_relaxed) - waited_before);
+    // The other nodes still wait for this node's digest. So the opening goes on, and sends them 0.
     if (status == MISMATCH && !is_checked_) {
         node_differs_ = true;
         digest() = 0;
@@ -249,12 +272,14 @@ inline Status Executor::ended_on_node(Status status, double waited_before) {
     return status;
 }
 
+// The slot counts as in flight even after an error, since the link may already have the address.
 inline Status Executor::started(int slot, int error) {
     in_flight_ |= std::uint64_t(1) << slot;
     link_error = error;
     return error ? LINK_FAILED : DONE;
 }
 
+// The error's code is kept for Python, which makes the message; a step returns only a status.
 inline Status Executor::poll(int slot, bool& complete) {
     link_error = link_->test(slot, complete);
     if (link_error) return LINK_FAILED;
@@ -262,6 +287,8 @@ inline Status Executor::poll(int slot, bool& complete) {
     return DONE;
 }
 
+// Spin first, without reading the clock, since most waits are short. Beside a thread that computes
+// on the same core, spinning would only take its time.
 inline Status Executor::wait(int slot) {
     bool complete = false;
     for (int spins = yields_core() ? 1 : spins_; spins > 0; --spins)
@@ -273,6 +300,8 @@ inline Status Executor::wait(int slot) {
     return status;
 }
 
+// Only waits in the opening show that another rank is late. Later ones are for transfers, and would
+// name innocent ranks as stragglers.
 void Executor::count_wait(double seconds) {
     if (!is_checked_)
         waited_s.store(waited_s.load(std::memory_order_relaxed) + seconds,
@@ -280,6 +309,8 @@ void Executor::count_wait(double seconds) {
 }
 
 // The time for which the link stays busy without a poll; 0 if that is unknown.
+// Before the check the lengths of receives are only upper bounds. A quarter of the expected bytes
+// lets the rank wake well before they have all arrived.
 double Executor::transfer_nap() const {
     if (!is_checked_) return 0;
     double bytes = 0;
@@ -291,6 +322,7 @@ double Executor::transfer_nap() const {
 // Yield the core, then sleep. `begin` moves on by the time for which the job was suspended.
 Status Executor::wait_long(int slot, double& begin) {
     if (!signals_due_) signals_due_ = begin + kSignalInterval;
+    // Naps begin short and double, so that a message that is almost there is not delayed.
     double overlap_nap = kOverlapNap / 16;
     unsigned polls = 0;
     double progress_due = begin;
@@ -304,6 +336,8 @@ Status Executor::wait_long(int slot, double& begin) {
         waiting_since.store(begin, std::memory_order_relaxed);
         if (polled_at - begin > timeout_s) return STALLED;
 
+        // A peer may come to this call only after its send to this rank has ended. `on_wait` takes
+        // the GIL, so it is called only when something is due.
         const bool expects_headers =
             polled_at >= progress_due && __atomic_load_n(expected, __ATOMIC_RELAXED) > 0;
         const bool moves_mpi = is_on_connections() && polled_at >= mpi_due;

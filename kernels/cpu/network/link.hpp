@@ -1,4 +1,5 @@
 // Links: the ways in which the executor's messages reach ranks of other nodes.
+// The executor knows only this interface, so a schedule runs over MPI or over TCP (tcp_link.hpp).
 #pragma once
 #include <cstddef>
 #include <cstdint>
@@ -12,7 +13,7 @@ namespace hpcai::cpu {
 constexpr int kMaxInFlight = 64;  // as MAX_IN_FLIGHT of hpcai/comm/algorithms/schedule.py
 
 // Messages between two ranks arrive in order. Each has a slot until it is complete. All methods
-// return 0, or an error code.
+// return 0, or an error code. None blocks, since the executor must watch timeouts and signals.
 class Link {
 public:
     virtual ~Link() = default;
@@ -21,8 +22,10 @@ public:
     // Move all messages as far as that goes without waiting, and tell whether this one is complete.
     virtual int test(int slot, bool& complete) = 0;
     // Leave the core for so long, or until a message can move.
+    // MPI has nothing to sleep on, so the default only sleeps.
     virtual void pause(double seconds) { sleep_for(seconds); }
-    // MPI's request in a slot, which frees the slot; and its test.
+    // Take MPI's request out of a slot, and test such a request. The mailbox (mailbox.hpp) uses
+    // them for the program's own messages, which outlive the call that starts them.
     virtual std::uintptr_t handle(int) const { return 0; }
     virtual int test_handle(std::uintptr_t, bool&) { return 0; }
 };
@@ -37,7 +40,7 @@ struct MpiBinding {
 };
 
 // MPI's point-to-point calls, without mpi.h. A Handle is an int in MPICH's ABI, and a pointer in
-// Open MPI's and in MPI 5's.
+// Open MPI's and in MPI 5's. So one build serves whichever MPI mpi4py has loaded.
 template <class Handle>
 class MpiLink final : public Link {
 public:
@@ -50,6 +53,8 @@ public:
           tag_(binding.tag),
           members_(std::move(binding.members)) {}
 
+    // Schedules cut long arrays into messages, so a count fits MPI's int. One tag serves all, since
+    // messages arrive in order.
     int send(int slot, int peer, const unsigned char* data, std::size_t bytes) override {
         return isend_(data, int(bytes), byte_, member(peer), tag_, comm_, &requests_[slot]);
     }
@@ -76,6 +81,7 @@ private:
         complete = flag;
         return error;
     }
+    // A group of ranks may send on a larger MPI communicator, where its ranks have other numbers.
     int member(int peer) const { return members_.empty() ? peer : members_[peer]; }
 
     const Send isend_;

@@ -32,6 +32,11 @@
 // Waits beyond a microsecond make system calls on every path. All paths but MPI fold in
 // Domains::order, and so give the same bytes.
 // hpcai/comm/algorithms/node_counter.py counts their work.
+//
+// A *symmetric* array lies in the shared heap, and its *place* says where; a *private* one has the
+// place -1. An *announcement* has a rank's place and its *digest*, a hash of its call. To *stage*
+// is to copy through shared segments, and to *attach* is to use Linux's cross-memory attach. To
+// *fold* is to reduce elementwise. In a tree barrier, a *leader* folds the messages of its group.
 #include "node.hpp"
 
 #include <cstring>
@@ -47,7 +52,8 @@ namespace {
 constexpr std::size_t kTiny = 512;
 static_assert(kReported <= kTiny, "all ranks send an inline message, wherever their arrays lie");
 
-// A rank that would leave a call to MPI announces this place. So MPI gets it only if all ranks would.
+// A rank that would leave a call to MPI announces this place. So MPI gets the call only if all
+// ranks would leave it.
 constexpr std::int64_t kPlaceOfMpi = INT64_MAX;
 
 // bytes of all messages that one leader folds, at most
@@ -80,22 +86,29 @@ void Node::arrange(const std::vector<Ranks>& lists, const Ranks& parents,
     domains = Domains(lists);
     barrier.arrange(parents, groups);
     barrier.predecessors = domains.predecessors();
+    // A leader folds its whole group while all ranks wait, so large groups inline only short
+    // arrays.
     inline_bytes_ = groups.empty() ? kInline : kReported;
     for (const Ranks& group : groups)
         inline_bytes_ = std::clamp(kLeaderBytes / group.size(), kInline, inline_bytes_);
 }
 
+// A wait runs signal handlers, which may call again: hence NESTED. After a failure the ranks no
+// longer count the same barriers: hence ABANDONED.
 Status Node::collective(const Work& work, const std::int64_t* key) {
     if (in_call_) return NESTED;
     if (barrier.failure() != DONE) return ABANDONED;
+    // The program may flush subnormal numbers, but all ranks must get the same bytes.
     const DefaultFloatMode mode;
     in_call_ = true;
+    // A step may stay unfinished only in the chain, which else would fill and drain for each one.
     const bool lags = work.lag != kNoLag && domains.count() > 1;
     const Status status = lags ? enqueue(work, key) : run(work, key);
     in_call_ = false;
     return status;
 }
 
+// As `collective`. It only copies, so the floating-point mode does not matter.
 Status Node::fetch(const Fetch& fetch, const std::int64_t* key) {
     if (in_call_) return NESTED;
     if (barrier.failure() != DONE) return ABANDONED;
@@ -120,6 +133,7 @@ inline void Node::announce(const std::int64_t* key, std::int64_t place, std::uin
 }
 
 // The opening barrier. inlined: an all-reduce that travels with it, or null.
+// Other ranks fetch the announcement's cache line anyway, so a short array needs no second barrier.
 inline bool Node::open(const Work* inlined) {
     if (barrier.is_tree()) return open_tree(inlined);
     if (inlined) std::memcpy(announced(rank).message, inlined->input(), inlined->bytes());
@@ -127,6 +141,7 @@ inline bool Node::open(const Work* inlined) {
 }
 
 // If the calls differ, a leader folds meaningless messages, and no rank reads the result.
+// Each rank compares only with its children, so that none reads the lines of all ranks.
 bool Node::open_tree(const Work* inlined) {
     if (!barrier.gather(turn())) return false;
     const Announcement& mine = announced(rank);
@@ -149,6 +164,7 @@ bool Node::open_tree(const Work* inlined) {
 }
 
 // A leader continues the previous leader's sum with the messages of its group.
+// Summing the groups apart would take fewer hops, but give other bits than the other paths.
 bool Node::fold_group(const Work& work) {
     const int previous = barrier.previous_leader();
     const bool is_first = previous == Barrier::kNobody;
@@ -156,6 +172,7 @@ bool Node::fold_group(const Work& work) {
     if (!is_first) messages_[count++] = slots_[previous].report.message;
     for (const int r : barrier.group()) {
         const unsigned char* const message = r == rank ? work.input() : slots_[r].report.message;
+        // Fetch the lines from other cores while the previous leader still folds.
         for (std::size_t at = 0; at < work.bytes(); at += kLine) __builtin_prefetch(message + at);
         messages_[count++] = message;
     }
@@ -166,6 +183,7 @@ bool Node::fold_group(const Work& work) {
 }
 
 // No rank writes another's array here, so one that leaves has nothing to protect.
+// The step joins the running chain, and may finish in a later call.
 Status Node::enqueue(const Work& work, const std::int64_t* key) {
     const std::int64_t place = heap.place_of(work.array(), work.array_bytes());
     announce(key, place, work.source, work.target);
@@ -177,6 +195,7 @@ Status Node::enqueue(const Work& work, const std::int64_t* key) {
 }
 
 Status Node::run(const Work& work, const std::int64_t* key) {
+    // Unfinished steps of the chain still use the segments.
     if (!chain.is_drained()) return ABANDONED;
     const std::int64_t place = work.bytes() <= kTiny ? -1 : place_of(work);
     if (place >= 0 && work.array() != work.input()) {
@@ -187,6 +206,8 @@ Status Node::run(const Work& work, const std::int64_t* key) {
         return run(in_target, key);
     }
     const Path expected = place < 0 ? private_path(work) : NOTHING;
+    // Copy the first segment before the opening barrier, which then serves that segment too. The
+    // guess may be wrong if other ranks have symmetric arrays; the path then starts anew.
     if (expected == STAGE) ring.put(work, 0);
     if (expected == CHAIN) chain.start(work);
     announce(key, place, work.source, work.target);
@@ -234,10 +255,13 @@ Status Node::run(const Fetch& fetch, const std::int64_t* key) {
 }
 
 // After the closing barrier of cross-memory copies.
+// A rank that was denied access notes that in rank 0's slot, so that all ranks report the error.
 inline Status Node::close_attach() const {
     return slots_[0].denied_call.load(std::memory_order_relaxed) == calls_ ? UNREACHED : DONE;
 }
 
+// Every rank reads the same announcements, so all reach one verdict without another barrier. Arrays
+// count as symmetric only at equal places, since a rank finds the others' parts by a stride.
 inline Agreement Node::compare() const {
     const Announcement& mine = announced(rank);
     Agreement agreement{true, mine.place >= 0, true};
@@ -250,27 +274,34 @@ inline Agreement Node::compare() const {
 }
 
 // After the opening barrier.
+// In a tree the root has compared for all, which spares each rank reading every announcement.
 inline Agreement Node::agreement() const {
     return barrier.is_tree() ? barrier.verdict().agreement : compare();
 }
 
+// Whether `doctor --tune` has found MPI faster for this size. `mpi_sizes` has a bit for each power
+// of two, to which the bytes are rounded up.
 inline bool Node::prefers_mpi(const Work& work) const {
     if (!mpi_sizes || !work.allows_mpi || work.kind != ALLREDUCE || work.op != SUM) return false;
     if (work.type != F32 && work.type != F64) return false;
     return mpi_sizes >> (64 - __builtin_clzll(work.bytes() - 1)) & 1;
 }
 
+// The wish for MPI travels as a place, so the comparison of places also tells whether all have it.
 inline std::int64_t Node::place_of(const Work& work) const {
     const std::int64_t place = heap.place_of(work.array(), work.array_bytes());
     return place < 0 && prefers_mpi(work) ? kPlaceOfMpi : place;
 }
 
 // In an all-to-all each byte has one reader, and crosses between domains once on every path.
+// Other collectives would cross once for each rank, and the chain crosses once for each domain.
 inline bool Node::needs_chain(const Work& work) const {
     if (domains.count() > 1) return work.kind != ALLTOALL;
     return work.kind == REDUCE_SCATTER && size > kRanksPerOwner * work.owners;
 }
 
+// It depends only on the call and on settings that are equal on all ranks, so all choose alike.
+// Attach saves a copy but costs system calls for each peer, so it is for long arrays and few ranks.
 inline Node::Path Node::private_path(const Work& work) const {
     if (work.n == 0) return NOTHING;
     if (work.is_list()) return size > kFew || ring.width() > 1 || needs_chain(work) ? CHAIN : STAGE;
@@ -285,6 +316,7 @@ inline Node::Path Node::private_path(const Work& work) const {
     return (work.kind == ALLREDUCE || shares_windows) && size > kFew ? CHAIN : STAGE;
 }
 
+// If only some arrays are symmetric, all ranks treat theirs as private.
 inline Node::Path Node::choose(const Work& work, Agreement agreement) const {
     if (!agreement.same_call) return NOTHING;
     if (!agreement.all_symmetric) return private_path(work);
@@ -292,6 +324,8 @@ inline Node::Path Node::choose(const Work& work, Agreement agreement) const {
     return needs_chain(work) ? CHAIN : WORK_IN_PLACE;
 }
 
+// In a tree the leaders have folded already. Otherwise each rank folds all messages itself, in the
+// same order, which saves a second barrier.
 inline void Node::fold_inline(const Work& work) {
     if (barrier.is_tree()) {
         std::memcpy(work.result(), barrier.verdict().message, work.bytes());
@@ -317,6 +351,7 @@ Status Node::work_in_others(const Work& work, Path path) {
 
 // This rank has left, and its program may now reuse the array. Ranks that pass the opening barrier
 // from now on leave too; those that have passed it are stopped, awaited or cut off.
+// Otherwise a late or frozen rank could write into memory that holds other data by then.
 Status Node::protect_array(const Work& work, std::uint32_t opening) {
     const Path path = all_announced(opening) ? choose(work, compare()) : NOTHING;
     const std::uint32_t closing = opening + 1;
@@ -329,6 +364,7 @@ Status Node::protect_array(const Work& work, std::uint32_t opening) {
     return barrier.failure();
 }
 
+// If a rank has not arrived, no rank can have passed the opening barrier and begun to copy.
 bool Node::all_announced(std::uint32_t opening) const {
     for (int r = 0; r < size; ++r)
         if (announced(r).arrivals.load(std::memory_order_acquire) != opening) return false;
@@ -336,6 +372,7 @@ bool Node::all_announced(std::uint32_t opening) const {
 }
 
 // Cancel the cross-memory copies that have not begun, and wait for the others.
+// A copy under way cannot be stopped. If its rank stays frozen, the array must never be freed.
 void Node::stop_copies(std::uint32_t closing) {
     attach.cancel_copies();
     must_keep_array = !barrier.await_quiet(closing, grace_s);

@@ -1,17 +1,19 @@
 // fold: acc[i] = acc[i] OP x[i], the one arithmetic step of every reduction between ranks.
 // 16-bit values are folded into an f32 accumulator and rounded once, at the end, by `cast`.
+// CPUs and GPUs compile this same arithmetic, so that they give the same bits.
 #pragma once
 #include "hpcai/half.hpp"
 
 namespace hpcai {
 
+// These change nothing. They let one template serve all types, beside the 16-bit ones of half.hpp.
 HPCAI_TILE float widen(float x) { return x; }
 HPCAI_TILE double widen(double x) { return x; }
 HPCAI_TILE std::int32_t widen(std::int32_t x) { return x; }
 HPCAI_TILE std::int64_t widen(std::int64_t x) { return x; }
 HPCAI_TILE void narrow(float x, float& out) { out = x; }
 
-// Integers wrap, as in numpy: the arithmetic is done unsigned.
+// Integers wrap, as in numpy. The arithmetic is unsigned, since signed overflow is undefined.
 struct Sum {
     HPCAI_TILE static float apply(float a, float b) { return a + b; }
     HPCAI_TILE static double apply(double a, double b) { return a + b; }
@@ -32,7 +34,8 @@ struct Prod {
         return std::int64_t(std::uint64_t(a) * std::uint64_t(b));
     }
 };
-// A NaN on either side wins, as in numpy.maximum and numpy.minimum.
+// A NaN on either side wins, as in numpy.maximum and numpy.minimum, so that one rank's NaN reaches
+// all ranks. `a != a` tests for it, and also compiles for integers.
 struct Max {
     template <class T>
     HPCAI_TILE static T apply(T a, T b) {
@@ -47,6 +50,7 @@ struct Min {
 };
 
 // The operation is chosen at run time, for kernels that wait for memory anyway.
+// One GPU kernel then serves all operations, which leaves fewer to compile at first use.
 struct RuntimeOp {
     int op;  // 0 sum, 1 max, 2 min, 3 prod
     template <class T>
@@ -58,17 +62,20 @@ struct RuntimeOp {
     }
 };
 
+// The accumulator has a type of its own, so that 16-bit values are not rounded after each term.
 template <class Op, class Acc, class X>
 HPCAI_TILE void fold(Acc* acc, const X* x, std::size_t n, Op op = {}) {
     for (std::size_t i = 0; i < n; ++i) acc[i] = op.apply(acc[i], widen(x[i]));
 }
 
+// Through f32, so that each type needs only its own `widen` and `narrow`.
 template <class Out, class X>
 HPCAI_TILE void cast(Out* __restrict out, const X* __restrict x, std::size_t n) {
     for (std::size_t i = 0; i < n; ++i) narrow(widen(x[i]), out[i]);
 }
 
 // out = x + memory in 16 bits; memory = the rounding error.
+// This is error feedback, in one pass: what one step rounds away is sent in a later one.
 template <class Half>
 HPCAI_TILE void cast_keeping(Half* __restrict out, const float* __restrict x,
                              float* __restrict memory, std::size_t n) {
@@ -80,6 +87,7 @@ HPCAI_TILE void cast_keeping(Half* __restrict out, const float* __restrict x,
 }
 
 // out = weight * x, or out += that if kAdd.
+// It decodes a 16-bit payload straight into a mean, without an f32 copy of it.
 template <bool kAdd, class Half>
 HPCAI_TILE void widen_scaled(float* __restrict out, const Half* __restrict x, std::size_t n,
                              float weight) {
@@ -88,6 +96,7 @@ HPCAI_TILE void widen_scaled(float* __restrict out, const Half* __restrict x, st
 }
 
 // Integers truncate towards zero, as in C and in NCCL's average.
+// A true division, since a product with the reciprocal would round differently.
 template <class T>
 HPCAI_TILE void divide(T* x, T divisor, std::size_t n) {
     for (std::size_t i = 0; i < n; ++i) x[i] = x[i] / divisor;

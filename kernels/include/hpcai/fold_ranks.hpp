@@ -8,6 +8,7 @@
 
 namespace hpcai {
 
+// These change nothing. They let the templates below store an accumulator of any type.
 HPCAI_TILE void narrow(double x, double& out) { out = x; }
 HPCAI_TILE void narrow(std::int32_t x, std::int32_t& out) { out = x; }
 HPCAI_TILE void narrow(std::int64_t x, std::int64_t& out) { out = x; }
@@ -19,6 +20,8 @@ constexpr std::size_t kTile = 2048;
 // as xs.
 template <class Op, class Acc, class X>
 HPCAI_TILE void fold_two(X* out0, X* out1, const X* a, const X* b, Acc divisor, std::size_t n) {
+    // Two loops, so that a sum pays for no division. A single output is passed twice. An output may
+    // be an input, which rules out __restrict, but each iteration touches only its own element.
     if (divisor == Acc(1)) {
         HPCAI_INDEPENDENT_LOOP
         for (std::size_t i = 0; i < n; ++i) {
@@ -38,6 +41,8 @@ HPCAI_TILE void fold_two(X* out0, X* out1, const X* a, const X* b, Acc divisor, 
     }
 }
 
+// Tile by tile, so that each array passes through memory once, however many ranks there are. All
+// inputs of a tile are read before any output is written, so outputs may be inputs.
 template <class Op, class Acc, class X>
 HPCAI_TILE void fold_ranks(X* const* outs, int n_outs, const X* const* xs, int ranks, Acc divisor,
                            std::size_t from, std::size_t to) {
