@@ -174,11 +174,9 @@ def zoo() -> Table:
     untested = "the last run failed" if part.failed else "not yet run"
     rows = []
     for package in map(named, names()):
-        command = package.command_on(package.oracle_nodes)
-        words = [f"mpirun -n {package.ranks} hpcai torch", *package.options, command]
         version = ", ".join(versions.get(package.title, [untested]))
-        rows.append((package.title, f"`{' '.join(words)}`", package.oracle, version))
-    return ("package", "command line", "equals", "tested version"), rows
+        rows.append((package.title, package.oracle, version))
+    return ("package", "equals", "tested version"), rows
 
 
 def zoo_resumes() -> Table:
@@ -194,9 +192,11 @@ def zoo_resumes() -> Table:
     rows = []
     for package in map(named, names()):
         title = " ".join([package.title, *versions.get(package.title, [])])
-        options = " ".join(package.resume.options)
-        rows.append((title, f"`{options}`", verdicts.get(package.title, untested)))
-    return ("package", "options after `--check-resume`", "verdict"), rows
+        # The step of the preemption, and so that of a difference, belongs to the test's input.
+        options = [f"`{word}`" for word in package.resume.options if "--check-at" not in word]
+        verdict = re.sub(r" from step \d+", "", verdicts.get(package.title, untested))
+        rows.append((title, " ".join(options), verdict))
+    return ("package", "options for a restart", "verdict"), rows
 
 
 def job_ends(name: str) -> Table:
