@@ -1,4 +1,6 @@
 cmake_minimum_required(VERSION 3.19...3.31)
+# Before project(), which would cache /usr/local.
+set(CMAKE_INSTALL_PREFIX "${CMAKE_CURRENT_SOURCE_DIR}" CACHE PATH "The directory that holds the package hpcai")
 project(hpcai LANGUAGES CXX)
 
 if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_COMPILER_VERSION VERSION_LESS 9)
@@ -11,6 +13,7 @@ set(CMAKE_POSITION_INDEPENDENT_CODE ON)
 set(CPU kernels/cpu)
 option(HPCAI_SANITIZE "AddressSanitizer and UBSan in the module, for make asan" OFF)
 option(HPCAI_HARNESS "Build the tests' program for the node's collectives instead of the module, for make tsan" OFF)
+option(HPCAI_CUDA "Also compile the CUDA kernels if there is nvcc; pip's build never does" ON)
 
 # Files for newer processors come last: of inline functions that several files have, the linker keeps the first.
 set(COLLECTIVES fold/copy.cpp fold/fold.cpp base/simd.cpp node/attach.cpp node/barrier.cpp node/chain.cpp node/heap.cpp node/node.cpp
@@ -26,6 +29,17 @@ if(HPCAI_HARNESS)
     add_executable(harness kernels/models/harness.cpp ${COLLECTIVES})
 else()
     set(BUILT _native)
+    if(NOT CMAKE_BUILD_TYPE)
+        set(CMAKE_BUILD_TYPE Release)  # as under pip
+    endif()
+    # pip keeps its build requirements in a temporary environment, so an installed hpcai does not bring nanobind.
+    find_package(Python 3.11 REQUIRED COMPONENTS Interpreter)
+    execute_process(COMMAND "${Python_EXECUTABLE}" -c "import nanobind, numpy" RESULT_VARIABLE import_failed)
+    if(import_failed)
+        message(FATAL_ERROR "The kernels need nanobind and numpy. Type this, then run cmake again:\n"
+                            "  ${Python_EXECUTABLE} -m pip install 'nanobind>=2.4' 'numpy>=2'\n"
+                            "To build for another Python, pass -DPython_EXECUTABLE=PATH.")
+    endif()
     find_package(Python 3.11 REQUIRED COMPONENTS Interpreter Development.Module NumPy)
     execute_process(COMMAND "${Python_EXECUTABLE}" -m nanobind --cmake_dir
                     OUTPUT_STRIP_TRAILING_WHITESPACE OUTPUT_VARIABLE nanobind_ROOT COMMAND_ERROR_IS_FATAL ANY)
@@ -96,4 +110,26 @@ if(HPCAI_SANITIZE)
     target_link_options(${BUILT} PRIVATE ${CHECKS})
     # tensor_pages.hpp calls PyTorch's allocator through a declaration of its own.
     set_source_files_properties(${CPU}/python/tensors.cpp PROPERTIES COMPILE_OPTIONS -fno-sanitize=vptr)
+endif()
+
+# Nothing links these objects: cupy compiles the kernels at run time, and this build only shows their errors without a GPU.
+# So an installation (SKBUILD) must not depend on nvcc, and the builds that test the CPU's code do not wait for it.
+if(HPCAI_CUDA AND NOT (SKBUILD OR HPCAI_HARNESS OR HPCAI_SANITIZE OR CMAKE_CROSSCOMPILING))
+    include(CheckLanguage)
+    check_language(CUDA)
+    if(CMAKE_CUDA_COMPILER)
+        if(NOT CMAKE_CUDA_ARCHITECTURES AND NOT DEFINED ENV{CUDAARCHS})
+            set(CMAKE_CUDA_ARCHITECTURES 80)  # CUDA 12's default is 52, and the kernels are written for 70 or later
+        endif()
+        set(CMAKE_CUDA_STANDARD 17)
+        enable_language(CUDA)
+        file(GLOB CUDA_SOURCES CONFIGURE_DEPENDS kernels/cuda/*.cu)
+        add_library(cuda_kernels OBJECT ${CUDA_SOURCES})
+        target_include_directories(cuda_kernels PRIVATE kernels/include)
+        # As at run time, in hpcai/ops/gpu/compiled.py.
+        set_source_files_properties(${CUDA_SOURCES} PROPERTIES COMPILE_OPTIONS --fmad=false)
+        set_source_files_properties(kernels/cuda/attention.cu PROPERTIES COMPILE_OPTIONS --fmad=true)
+    else()
+        message(STATUS "No working nvcc: the CUDA kernels are not compiled. To name one, pass -DCMAKE_CUDA_COMPILER=PATH.")
+    endif()
 endif()

@@ -191,8 +191,8 @@ def test_pages_name_no_option_that_there_is_not():
     for path in pages.pages():
         if "notes" in path.parts:
             continue
-        # The commands of the zoo's tables run.
-        text = re.sub(r"<!-- table: zoo(-resumes)? -->\n(\|.*\n)*", "", path.read_text())
+        # These options belong to the zoo's packages, which run with them.
+        text = re.sub(r"<!-- table: zoo-resumes -->\n(\|.*\n)*", "", path.read_text())
         for name in COMMAND.findall(re.sub(r"<!--.*?-->", "", text)):
             assert name in known, (
                 f"{path.name}: "
@@ -228,6 +228,7 @@ OTHERS = {
     "examples/burgers": "group-size",
     "users' programs": "devices out checkpoint load-epoch",
     "pip": "force-reinstall no-binary no-cache-dir no-deps no-index find-links",
+    "cmake": "build target",
     "mpi4py": "mpi-lib-version",
     "mpirun": "with-ft mca prtemca bind-to map-by",
     "Slurm": "cpu-bind gpus-per-task multi-prog mpi ntasks-per-node exclude pty qos signal",

@@ -1,12 +1,14 @@
-"""The documented installs bring one CUDA, and install.md's path to a job on GPUs runs.
+"""The documented installs bring one CUDA, and install.md's job on GPUs and build with CMake run.
 
 The tests that ask the package index run in `make resolve-test`.
 """
 
+import importlib.util
 import json
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -18,6 +20,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from bench.core import gpu_install
+from hpcai.ops.gpu import compiled
 from tests.support import pages, torch_cuda
 from tests.support.command import needs_mpirun
 from tests.support.submit.slurm_cluster import Cluster, refused
@@ -32,6 +35,9 @@ BRINGS_CUDA = r"torch|cuda|cudnn|nccl|lightning|deepspeed"
 ARGUMENTS = r"pip install((?: +(?:'[^'\n{]+'|[\w.=-]+))+)"
 
 needs_resolvers = pytest.mark.skipif(not RESOLVERS, reason="`make resolve-test` runs it")
+needs_cmake = pytest.mark.skipif(not shutil.which("cmake"), reason="no cmake")
+needs_nanobind = pytest.mark.skipif(not importlib.util.find_spec("nanobind"), reason="no nanobind")
+needs_nvcc = pytest.mark.skipif(not shutil.which("nvcc"), reason="no nvcc")
 
 
 def commands_in(text):
@@ -157,3 +163,70 @@ def test_the_path_for_gpus_trains_on_2_nodes_of_4_gpus(slurm, tmp_path):
     [log] = tmp_path.rglob("*.log")
     assert log.name in submitted.stdout
     assert re.search(r"will show `(.+?)`", PAGE.read_text())[1] in log.read_text()
+
+
+def configure(build, *options, **variables):
+    command = ["cmake", "-S", pages.ROOT, "-B", build, f"-DPython_EXECUTABLE={sys.executable}"]
+    variables = os.environ | variables
+    return subprocess.run([*command, *options], capture_output=True, text=True, env=variables)
+
+
+@needs_cmake
+@pytest.mark.parametrize("missing", ["nanobind", "numpy"])
+def test_cmake_says_what_to_install(missing, tmp_path):
+    for name in ("nanobind", "numpy"):
+        (tmp_path / f"{name}.py").write_text("raise ImportError" if name == missing else "")
+    done = configure(tmp_path / "build", PYTHONPATH=str(tmp_path))
+    assert done.returncode
+    advice = re.search(rf"{re.escape(sys.executable)} -m (pip install .*)", done.stderr)
+    assert advice, done.stderr
+    assert advice[1] in block_with("cmake -S").text
+    assert missing in advice[1]
+
+
+@needs_cmake
+@needs_nanobind
+@pytest.mark.parametrize(
+    "options, calls_nvcc",
+    [((), True), (("-DSKBUILD=2",), False), (("-DHPCAI_CUDA=OFF",), False)],
+    ids=["by_itself", "under_pip", "turned_off"],
+)
+def test_cmake_configures_beside_a_broken_nvcc(options, calls_nvcc, tmp_path):
+    nvcc = tmp_path / "nvcc"
+    nvcc.write_text(f"#!/bin/sh\ntouch {tmp_path}/called\nexit 1\n")
+    nvcc.chmod(0o755)
+    done = configure(tmp_path / "build", *options, CUDACXX=str(nvcc))
+    assert done.returncode == 0, done.stderr
+    assert (tmp_path / "called").exists() == calls_nvcc
+
+
+@pytest.mark.slow
+@needs_cmake
+@needs_nanobind
+@needs_nvcc
+def test_nvcc_gets_each_kernel_with_the_rounding_of_run_time(tmp_path):
+    done = configure(tmp_path, "-DCMAKE_EXPORT_COMPILE_COMMANDS=ON")
+    assert done.returncode == 0, done.stderr
+    entries = json.loads((tmp_path / "compile_commands.json").read_text())
+    commands = {Path(entry["file"]).name: entry["command"] for entry in entries}
+    for path in pages.ROOT.glob("kernels/cuda/*.cu"):
+        [fmad] = (option for option in compiled.options(path.name) if "--fmad" in option)
+        assert fmad in commands[path.name]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1500)
+@needs_cmake
+@needs_nanobind
+def test_the_recipe_for_cmake_puts_the_module_into_the_package(tmp_path):
+    for name in ("hpcai", "kernels"):
+        shutil.copytree(pages.ROOT / name, tmp_path / name, ignore=shutil.ignore_patterns("*.so"))
+    shutil.copy(pages.ROOT / "CMakeLists.txt", tmp_path)
+    _, *lines = block_with("cmake -S").text.splitlines()  # the first line installs packages
+    lines.append("python -c 'import hpcai._native'")
+    variables = pages.with_this_python(tmp_path) | {"VIRTUAL_ENV": sys.prefix}
+    subprocess.run(["bash", "-ec", "\n".join(lines)], cwd=tmp_path, env=variables, check=True)
+    assert list(tmp_path.glob("hpcai/_native*.so"))
+    if shutil.which("nvcc"):
+        objects = {path.stem for path in tmp_path.glob("build/**/*.cu.o")}
+        assert objects == {path.name for path in tmp_path.glob("kernels/cuda/*.cu")}
