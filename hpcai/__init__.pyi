@@ -15,7 +15,7 @@ from hpcai import rl as rl
 from hpcai import shrink as shrink
 from hpcai.comm.communicator import Communicator as Communicator
 from hpcai.comm.jobs.job import init as init
-from hpcai.comm.jobs.job import programs as programs
+from hpcai.comm.jobs.start import programs as programs
 from hpcai.comm.launch.programs import Program as Program
 from hpcai.comm.threads import run as _run_threads
 from hpcai.comm.watchdog.background import Background as Background

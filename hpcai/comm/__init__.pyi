@@ -22,13 +22,15 @@ from hpcai.comm.calls.message import send_bare as send_bare
 from hpcai.comm.checking import checks as checks
 from hpcai.comm.checking.checks import name_ranks as name_ranks
 from hpcai.comm.communicator import Communicator as Communicator
+from hpcai.comm.executors import route as route
 from hpcai.comm.executors.cost_model import Constants as Constants
 from hpcai.comm.executors.cost_model import efficient_bytes as efficient_bytes
 from hpcai.comm.gpu import memory as _gpu_memory
 from hpcai.comm.gpu import pinned as pinned
 from hpcai.comm.gpu.device import device_of as device_of
 from hpcai.comm.jobs import ase_warning as ase_warning
-from hpcai.comm.jobs import guest as guest
+from hpcai.comm.jobs import elastic as elastic
+from hpcai.comm.jobs import ending as ending
 from hpcai.comm.jobs import job as job
 from hpcai.comm.jobs import rank_exit as rank_exit
 from hpcai.comm.jobs import rank_failure as rank_failure

@@ -24,7 +24,6 @@ from hpcai.comm.base.levels import Levels, layout_of, levels_of
 from hpcai.comm.base.timing import Work, local_seconds, seconds_of
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors.cost_model import efficient_bytes
-from hpcai.comm.gpu.device import device_of
 from hpcai.comm.watchdog.background import Background
 from hpcai.common.integers import ceil_div
 from hpcai.common.xp import Array, namespace, to_library
@@ -294,6 +293,8 @@ def fastest_format(
     """
     shortest, longest = TIMED_ELEMENTS
     if xp is not np:  # in shorter arrays than a GPU's buckets, launches would hide the gain
+        from hpcai.comm.gpu.device import device_of  # here, since ranks on CPUs need none of it
+
         bucket_bytes = efficient_bytes(comm.layout, device_of(comm, xp).constants)
         longest = max(longest, int(min(bucket_bytes, BUCKET_BYTES)) // 4)
     n = int(np.clip(elements, shortest, longest))

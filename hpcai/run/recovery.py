@@ -21,6 +21,7 @@ from hpcai.comm import (
     Membership,
     all_or_none,
     deadlines,
+    elastic,
     job,
     run_and_agree,
     timeouts,
@@ -68,7 +69,7 @@ def regroup(
             return rebuild(comm)
         except (RanksLost, NonFiniteError):
             # The program ends with this error, and its exit must not wait for the failed ranks.
-            job.adopt(comm)
+            elastic.adopt(comm)
             # spare ranks receive no message, and end when no training rank is left
             membership.spares = 0
             raise
@@ -105,7 +106,7 @@ def continue_on(comm: Communicator) -> None:
 
     `hpcai.init()` and the exit would otherwise use a communicator that has failed ranks.
     """
-    job.adopt(comm)
+    elastic.adopt(comm)
     timeouts.start_watchdog(comm)
 
 
@@ -116,7 +117,7 @@ def require_first_stall(comm: Communicator, step: int, last_stalled: int, settin
     and it would be repeated for ever.
     """
     if step == last_stalled:
-        job.adopt(comm)
+        elastic.adopt(comm)
         raise StallError(
             f"ranks stalled twice after step {step:,} although none has failed; see {setting}"
         )
@@ -169,7 +170,7 @@ class StepRecovery:
         """Prepare for failures. Collective."""
         self.membership = Membership(comm.transport, comm.size)
         self.membership.prepare()
-        job.adopt(comm)
+        elastic.adopt(comm)
         self._state = state
         self._remembered_step = -1
         self._stalled_after = -1

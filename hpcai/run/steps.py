@@ -16,8 +16,7 @@ from time import monotonic, perf_counter
 from typing import Any
 
 from hpcai.checkpoint.retention import lacks_room
-from hpcai.comm import Communicator, stacks, stragglers, timeouts, votes
-from hpcai.comm import job as processes
+from hpcai.comm import Communicator, ending, stacks, stragglers, timeouts, votes
 from hpcai.common import torch_groups
 from hpcai.errors import UsageError
 from hpcai.run import recovery, step_log
@@ -139,7 +138,7 @@ class Steps:
                 job.events.line.steps = expected
             if makes_first_step:
                 self.first = job.step
-                if own_exit := processes.rank_exit():
+                if own_exit := ending.rank_exit():
                     own_exit.stragglers.timer = None  # else `hpcai torch` would repeat the report
                 # After the checks, so that a start which is refused moves no checkpoint.
                 job.leave_branch()
@@ -401,7 +400,7 @@ class Steps:
         job = self.job
         comm = job.comm
         timeout_s = comm.transport.timeout_s
-        if job.is_concluded and not processes.survives_failures():
+        if job.is_concluded and not ending.survives_failures():
             comm.limit_waits(timeouts.ENDLESS_S)  # rank 0 may evaluate for any time
         try:
             # This also is the barrier at which the other ranks wait for rank 0.

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.checkpoint import bundle, finding, format, weights
-from hpcai.comm import Communicator, guest, handles, job
+from hpcai.comm import Communicator, handles, job
 from hpcai.comm.launch import identity
 from hpcai.common import arena, files
 from hpcai.common.options import flag
@@ -458,7 +458,7 @@ def _require_all_ranks(comm: Communicator, options: Options) -> None:
     """Raise UsageError if an elastic run is given only some of the launcher's ranks."""
     if options.elastic == "never":
         return
-    if guest.has(comm) or comm.transport.ranks != job.init().transport.ranks:
+    if job.is_guest(comm) or comm.transport.ranks != job.init().transport.ranks:
         raise UsageError(
             f"elastic={options.elastic!r} is for all ranks that the launcher started; leave comm "
             "out"

@@ -28,7 +28,7 @@ from hpcai.run.queue import signals
 from hpcai.strategies.sharded import Sharded, weight_norm
 from hpcai.strategies.strategy import get_state
 from hpcai.train import preemptible_work
-from hpcai.train.reporting import field_plot, trace
+from hpcai.train.reporting import trace
 from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup import activations, memory_account
 from hpcai.train.setup.memory_account import ACTIVATIONS, CHECKPOINT
@@ -234,6 +234,8 @@ def _memory(training: Training) -> dict[str, Any]:
 
 def _plot_field(training: Training) -> None:
     """Draw the first test sample if it is a field. Collective, since ZeRO gathers the weights."""
+    from hpcai.train.reporting import field_plot  # here, since only --plot needs it
+
     spec = DataSpec.of(training.dataset)
     replica = training.replica
     if field_plot.is_field(spec):

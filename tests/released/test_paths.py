@@ -74,7 +74,7 @@ def test_the_table_has_only_released_names():
         ("from hpcai.comm import ring", "hpcai.comm.ring is now hpcai.comm.algorithms.ring"),
         (
             "from hpcai.comm import job; job.part",
-            "hpcai.comm.job.part is now hpcai.comm.jobs.job.release_newcomers",
+            "hpcai.comm.job.part is now hpcai.comm.jobs.elastic.release_newcomers",
         ),
         ("import hpcai; hpcai.xp.namespace", "hpcai.xp is now hpcai.common.xp"),
         ("from hpcai.xp import *; namespace", "hpcai.xp is now hpcai.common.xp"),

@@ -9,7 +9,7 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
-from hpcai.comm.jobs import job
+from hpcai.comm.jobs import elastic, job
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.comm.watchdog import timeouts
 from hpcai.errors import FolderTaken, RankFailed, RanksLost, StallError
@@ -32,7 +32,7 @@ def ulfm(monkeypatch):
     monkeypatch.setattr(ThreadTransport, "revoke", lambda self: None)
     monkeypatch.setattr(ThreadTransport, "all_agree", lambda self, is_fine: is_fine)
     monkeypatch.setattr(ThreadTransport, "shrink", lambda self: self.split(0, self.rank))
-    monkeypatch.setattr(job, "adopt", mock.Mock())
+    monkeypatch.setattr(elastic, "adopt", mock.Mock())
     monkeypatch.setattr(timeouts, "start_watchdog", mock.Mock())
     monkeypatch.setattr(steps_module, "perf_counter", lambda: 7.0)
 
@@ -82,8 +82,8 @@ def test_survivors_go_on_after_the_last_step_that_any_has_ended(
             run.repeat(step, 4, elastic=True)
             with pytest.raises(FolderTaken):
                 Locks([tmp_path]).take(0.0)
-        job.adopt.assert_any_call(comm)
-        job.adopt.assert_any_call(run.comm)
+        elastic.adopt.assert_any_call(comm)
+        elastic.adopt.assert_any_call(run.comm)
         timeouts.start_watchdog.assert_any_call(run.comm)
         return sizes
 
@@ -107,7 +107,7 @@ def test_survivors_that_lack_state_end_as_the_job():
 
     with pytest.raises(RanksLost):
         survivors_of(2, program)
-    assert job.adopt.call_args.args[0].size == 1
+    assert elastic.adopt.call_args.args[0].size == 1
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs import guest, job
+from hpcai.comm.jobs import ending, job
 from hpcai.comm.launch import identity, mismatch
 from hpcai.comm.launch.launcher import launch
 from hpcai.common import commands, importing
@@ -61,8 +61,8 @@ def run_main(
             is_everywhere = getattr(error, "everywhere", False)
             if comm is not None or mismatch.takes_turn(launch(), is_everywhere):
                 print(f"{program}: error: {one_line(error)}", file=sys.stderr, flush=True)
-            return job.exit_code(error)
-        hosted = ranks if guest.has(ranks) else None
+            return ending.exit_code(error)
+        hosted = ranks if job.is_guest(ranks) else None
         return run_command(program, lambda: work(ranks, argv), hosted)
 
 
@@ -101,7 +101,7 @@ def _raise_unless_on_all_ranks(
         error = HpcaiError(one_line(error))
     if isinstance(error, (StallError, RankFailed)):
         raise error  # asking the other ranks would mean waiting for them again
-    if job.survives_failures():
+    if ending.survives_failures():
         return  # the other ranks are asked at the end
     try:
         (hosted or job.init()).leave()
@@ -114,7 +114,7 @@ def _end(hosted: Communicator | None, code: int, text: str = "", failed: bool = 
 
     Args:
         hosted: as for `run_command`.
-        failed: as for `job.end`.
+        failed: as for `ending.end`.
     """
     if text and (hosted or job.init()).rank == 0:
         print(text, file=sys.stderr, flush=True)
@@ -122,6 +122,6 @@ def _end(hosted: Communicator | None, code: int, text: str = "", failed: bool = 
         return code
     for number in (signal.SIGUSR1, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)  # it is too late to react to a signal
-    if (rank_exit := job.rank_exit()) is not None and not commands.is_called_by_script():
+    if (rank_exit := ending.rank_exit()) is not None and not commands.is_called_by_script():
         rank_exit.limit()  # a command's ranks end together, but a script may work on
-    return job.end(code, failed)
+    return ending.end(code, failed)

@@ -18,27 +18,56 @@ from typing import Any
 from hpcai.comm.base import rank_lists
 from hpcai.comm.calls import unreceived
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.transport.mpi import library, ulfm
+from hpcai.comm.jobs import arrival, ending, start
+from hpcai.comm.jobs.state import guest_families, this_job
+from hpcai.comm.launch import visible_gpus, without_mpi
+from hpcai.comm.transport.mpi import handles, library, ulfm
 from hpcai.comm.transport.mpi.freeing import DroppedCommunicators
 from hpcai.comm.transport.mpi.transport import first_transport
 from hpcai.comm.watchdog import stacks, timeouts, watch
 from hpcai.comm.watchdog.answers import SILENT_HOST, UNASKED, detail
-from hpcai.errors import HpcaiError, RankFailed
+from hpcai.errors import HpcaiError, RankFailed, RanksLost, UsageError
 
 ENDED = "after MPI_Finalize or the end of this rank's program: call it earlier"
 """The reason for refusing calls after the host has ended."""
-
-_families: list[weakref.ref[weakref.WeakSet[Communicator]]] = []
-"""The families of the communicators that `make` has returned."""
 
 _dropped = DroppedCommunicators()
 _PROCESS = secrets.randbits(60)
 """Identifies this process on all communicators, also on those that join several jobs."""
 
 
-def has(comm: Communicator) -> bool:
-    """Return whether `make` returned this communicator, or the one from which it was split."""
-    return any(family() is comm.family for family in _families)
+def communicator_on(handle: Any) -> Communicator:
+    """Return hpcai's communicator on a host's, in any form that `hpcai.init` takes.
+
+    Collective when it is first made.
+    """
+    try:
+        mpi_comm = handles.intracommunicator(handle)
+    except UsageError:
+        if not this_job.aborts:
+            MPI = library.load()
+            if MPI.COMM_WORLD.size > 1:
+                # else this rank waits in MPI_Finalize forever
+                ending.install_guest_hooks(MPI.COMM_WORLD.rank)
+        raise
+    return known(mpi_comm) or _start(mpi_comm)
+
+
+def _start(mpi_comm: Any) -> Communicator:
+    """Return a new communicator on a host program's mpi4py communicator. Collective over it."""
+    start.check_environment()
+    visible_gpus.warn_of_earlier_changes()
+    MPI = library.load()
+    start.adopt_world(MPI)
+    with ending.reporting_failed_start(RanksLost), arrival.of_communicator(MPI, mpi_comm):
+        start.place(MPI, mpi_comm)
+        comm = make(mpi_comm)
+    if not this_job.aborts and max(comm.size, MPI.COMM_WORLD.size) > 1:
+        ending.install_guest_hooks(comm.rank)
+    start.prepare_process(comm)
+    if mpi_comm != MPI.COMM_SELF:
+        without_mpi.warn()
+    return comm
 
 
 def known(mpi_comm: Any) -> Communicator | None:
@@ -78,8 +107,8 @@ def make(mpi_comm: Any) -> Communicator:
     comm.path = (path,)
     comm.program_mpi = mpi_comm
     timeouts.start_guest_watchdog(comm, job_ranks)
-    alive = [family for family in _families if family() is not None]
-    _families[:] = [*alive, weakref.ref(comm.family)]
+    alive = [family for family in guest_families if family() is not None]
+    guest_families[:] = [*alive, weakref.ref(comm.family)]
     mpi_comm.Set_attr(_keyval(), comm)
     return comm
 
@@ -96,7 +125,7 @@ def _keyval() -> int:
 
 def _end() -> None:
     """Refuse further calls, tell the neighbors that this rank has ended, and finish its sends."""
-    comms = [comm for family in _families for comm in list(family() or ())]
+    comms = [comm for family in guest_families for comm in list(family() or ())]
     for comm in comms:
         comm.guard.shut(ENDED)
     stacks.details["guest_has_ended"] = lambda: True

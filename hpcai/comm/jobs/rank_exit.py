@@ -9,7 +9,7 @@ ranks fails because it meets `leave`, and other waits through watchdog/ended_pee
 | another exit code | at the timeout |
 | Ctrl-C, or the error of a wait for an ended rank | also as soon as no rank may be saving |
 
-Any other uncaught error is a crash, which aborts the job at once (job.py).
+Any other uncaught error is a crash, which aborts the job at once (ending.py).
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 1. A wait for the dead peer raises RankFailed (transport/mpi/requests.py,
    transport/shared_memory/node.py, executors/native.py). A frozen peer shows only at the timeout
    (watchdog/timeouts.py).
-2. By default the error is not caught, and job.py aborts all ranks.
+2. By default the error is not caught, and ending.py aborts all ranks.
 3. Under ULFM (transport/mpi/ulfm.py) the survivors revoke their transport, vote (`run_and_agree`,
    `all_or_none`) and continue on a transport of the surviving ranks (`Membership.shrink`).
    train/optional/elastic/recover.py then restores the training state.

@@ -30,7 +30,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from hpcai.comm import job
+from hpcai.comm import ending
 from hpcai.comm.launch.launcher import launch
 from hpcai.common import environment, job_record, log
 from hpcai.common.batch_job import batch_job
@@ -242,7 +242,7 @@ class RequeueGuard:
             self._write()
             allocation.stopped = self._directory
         # Frameworks turn Preempted into exit code 1, which would not be requeued.
-        job.replace_failure_code(UsageError.exit_code if allocation.refusal else REQUEUE)
+        ending.replace_failure_code(UsageError.exit_code if allocation.refusal else REQUEUE)
         return allocation.refusal
 
     def conclude(self, preempted: Preempted) -> None:
@@ -260,7 +260,7 @@ class RequeueGuard:
         The program trains on, so a later error must exit with 1 again, and not as a preemption.
         """
         self._allocation.stopped = None
-        job.replace_failure_code(1)
+        ending.replace_failure_code(1)
         self._allocation.refusal = ""
         self._change(is_preempted=False, is_refused=False)
         if os.path.exists(self._allocation.path):

@@ -21,6 +21,7 @@ from typing import Any, NoReturn
 from torch.multiprocessing.spawn import ProcessExitedException
 
 from hpcai.comm import ended_peers, job, library, rank_exit, signal_log, stacks
+from hpcai.comm import ending as job_ending
 from hpcai.common import log, patches, program_files
 from hpcai.common.output import flush
 from hpcai.errors import HpcaiError
@@ -121,8 +122,8 @@ def _begin_end(error: BaseException) -> None:
         _note_exit(exit_code(error))
         return
     _note_exit(requested_code(error))
-    code = job._code_of_uncaught(error)
-    if (own_exit := job.rank_exit()) is None or not rank_exit.is_early_end(error):
+    code = job_ending.code_of_uncaught(error)
+    if (own_exit := job_ending.rank_exit()) is None or not rank_exit.is_early_end(error):
         _abort_after_program(code)
     else:
         own_exit.fail(code)
@@ -175,8 +176,8 @@ def end_after(error: BaseException) -> None:
     """End this rank as `skip_rest_of_program` does, unless the error is a crash."""
     if isinstance(error, SystemExit):
         skip_rest_of_program(exit_code(error))
-    if (own_exit := job.rank_exit()) is not None and rank_exit.is_early_end(error):
-        skip_rest_of_program(job.fail(own_exit, error))
+    if (own_exit := job_ending.rank_exit()) is not None and rank_exit.is_early_end(error):
+        skip_rest_of_program(job_ending.fail(own_exit, error))
 
 
 def abort(code: int, reason: str) -> NoReturn:
@@ -208,7 +209,7 @@ def start_timer(seconds: float, function: Callable[..., object], *args: Any) -> 
 
 
 def _abort_job(code: int) -> NoReturn:
-    job._abort(code)
+    job_ending.abort(code)
     time.sleep(CLEANUP_GRACE_S)  # MPI_Abort may return before the launcher ends this process
     _exit(code)
 
@@ -235,7 +236,7 @@ def _globals_of_caller() -> dict[str, Any]:
 
 def _has_other_ranks() -> bool:
     """Return whether this process is a rank whose failure must end other ranks."""
-    if os.getpid() != _ending.pid or job.survives_failures():
+    if os.getpid() != _ending.pid or job_ending.survives_failures():
         return False
     return job.init().size > 1 or job.is_part()
 
@@ -282,7 +283,7 @@ def _note_exit(code: int) -> None:
     """Limit the time for which the other ranks go on, unless the exit code is 0."""
     if not code or ended_peers.state.has_failed:
         return
-    if (own_exit := job.rank_exit()) is None:
+    if (own_exit := job_ending.rank_exit()) is None:
         _abort_after_program(code)
     else:
         own_exit.exit_with(code)
@@ -309,8 +310,8 @@ def _main_excepthook(end_job: Callable[..., Any]) -> Callable[..., None]:
 
         Errors that are no crash, hpcai's own, and those of a lone rank go to `end_job` at once.
         """
-        is_early_end = job.rank_exit() is not None and rank_exit.is_early_end(error)
-        if is_early_end or job.wraps_preemption(error):
+        is_early_end = job_ending.rank_exit() is not None and rank_exit.is_early_end(error)
+        if is_early_end or job_ending.wraps_preemption(error):
             end_job(kind, error, trace)
             return
         if isinstance(error, (HpcaiError, KeyboardInterrupt)) or not _has_other_ranks():
@@ -320,7 +321,7 @@ def _main_excepthook(end_job: Callable[..., Any]) -> Callable[..., None]:
             end_job(kind, error, trace)
             return
         rank = job.init().rank
-        job._report(kind, error, trace, rank, f"rank {rank}")
+        job_ending.report(error, trace, rank, f"rank {rank}")
         _ending.crash_code = requested_code(error) or 1
         reason = (
             f"rank {rank} has not ended {CLEANUP_GRACE_S:g} s after its error, so all ranks end"
@@ -360,7 +361,7 @@ def _is_main_thread_of_rank() -> bool:
 def _exit_as_rank(status: int) -> None:
     if _ending.in_worker:
         raise ImmediateExit(status)
-    if not _ending.finished.is_set() and not job.survives_failures():
+    if not _ending.finished.is_set() and not job_ending.survives_failures():
         _exit_with_others(status % 256)
     _exit(status)
 
@@ -380,7 +381,7 @@ def _leaving_first(execute: Callable[..., NoReturn]) -> Callable[..., None]:
             # The rank stays to watch a launcher's workers, and a spawned function only ends.
             if _ending.in_worker or any(map(program_files.LAUNCHERS.fullmatch, names)):
                 _exit_as_rank(_run_child(path, argv, *env, **named))
-            if not _ending.finished.is_set() and not job.survives_failures():
+            if not _ending.finished.is_set() and not job_ending.survives_failures():
                 if job.init().rank == 0:
                     log.warn(EXEC_WARNING.format(" ".join(names)), "hpcai.torch")
                 _ending.at_end = None
@@ -408,7 +409,7 @@ def _exit_with_others(code: int) -> None:
     signal_log.wait_for_lines()
     _ending.has_failed = code != 0
     if code:
-        if (own_exit := job.rank_exit()) is None:
+        if (own_exit := job_ending.rank_exit()) is None:
             return
         own_exit.exit_with(code)
         own_exit.fail(code)
@@ -419,7 +420,7 @@ def _exit_with_others(code: int) -> None:
 def _leave_with_others() -> None:
     _finish()
     try:
-        job.wait_for_others()
+        job_ending.wait_for_others()
     except HpcaiError as error:
         abort(1, str(error))
     library.load().Finalize()

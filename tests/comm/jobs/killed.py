@@ -20,7 +20,7 @@ import numpy as np
 
 import hpcai
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs import job
+from hpcai.comm.jobs import elastic, ending
 from hpcai.comm.transport.mpi import deadlines
 from hpcai.errors import RankFailed, RanksLost
 
@@ -117,7 +117,7 @@ def gone_on(comm):
     with deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code):
         comm.transport.revoke()
         shrunk = Communicator(comm.transport.shrink())
-    job.adopt(shrunk)
+    elastic.adopt(shrunk)
     return shrunk
 
 
@@ -155,4 +155,4 @@ def main(seed, report_file):
 
 
 if __name__ == "__main__":
-    sys.exit(job.end(main(int(sys.argv[1]), sys.argv[2])))
+    sys.exit(ending.end(main(int(sys.argv[1]), sys.argv[2])))

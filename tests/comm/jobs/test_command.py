@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from hpcai.comm import threads
-from hpcai.comm.jobs import command, job
+from hpcai.comm.jobs import command, ending, job
 from hpcai.comm.launch.launcher import Launch
 from hpcai.errors import (
     DataError,
@@ -31,7 +31,7 @@ def raising(error):
 
 @pytest.fixture(autouse=True)
 def no_recovery(monkeypatch):
-    monkeypatch.setattr(job, "survives_failures", lambda: False)
+    monkeypatch.setattr(ending, "survives_failures", lambda: False)
 
 
 def test_an_error_of_all_ranks_is_printed_once(capsys):
@@ -67,7 +67,7 @@ def test_a_rank_that_fails_alone_raises_its_own_error_and_not_the_mismatch(error
 
 
 def test_ranks_that_survive_failures_are_not_asked_before_the_end(monkeypatch, capsys):
-    monkeypatch.setattr(job, "survives_failures", lambda: True)
+    monkeypatch.setattr(ending, "survives_failures", lambda: True)
     comm = threads.alone()
     monkeypatch.setattr(type(comm), "leave", lambda self: pytest.fail("the other ranks were asked"))
     assert command.run_command("tool", raising(OSError("no space")), comm) == 1
@@ -79,7 +79,7 @@ def test_ranks_that_survive_failures_are_not_asked_before_the_end(monkeypatch, c
 )
 def test_a_command_ends_its_job_and_ignores_late_signals(monkeypatch, error, code, failed):
     monkeypatch.setattr(job, "init", threads.alone)
-    monkeypatch.setattr(job, "end", lambda *ending: ending)
+    monkeypatch.setattr(ending, "end", lambda *arguments: arguments)
     assert command.run_command("tool", Mock(side_effect=error)) == (code, failed)
     assert signal.getsignal(signal.SIGTERM) == signal.getsignal(signal.SIGUSR1) == signal.SIG_IGN
 

@@ -11,7 +11,7 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
-from hpcai.comm.jobs import guest
+from hpcai.comm.jobs import guest, job
 from hpcai.comm.watchdog import watch
 from hpcai.errors import RankMismatch, UsageError
 from tests.comm.jobs import interleavings
@@ -137,7 +137,7 @@ def test_communicators_that_the_host_has_freed_leave_nothing_behind(MPI):
         host = MPI.COMM_WORLD.Dup()
         comm = hpcai.init(host)
         handle = comm.split(0).transport.comm
-        assert guest.has(comm)
+        assert job.is_guest(comm)
         host.Free()
         del comm
         gc.collect()

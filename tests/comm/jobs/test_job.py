@@ -2,6 +2,7 @@
 
 import contextlib
 import io
+import os
 import sys
 import threading
 from types import SimpleNamespace
@@ -10,9 +11,11 @@ from unittest.mock import MagicMock, Mock, call
 import pytest
 
 from hpcai.comm import threads
-from hpcai.comm.jobs import job
+from hpcai.comm.jobs import elastic, ending, guest, job, start
+from hpcai.comm.jobs.state import this_job
 from hpcai.comm.launch.launcher import Launch
 from hpcai.comm.transport.mpi import deadlines, ulfm
+from hpcai.comm.transport.mpi import library as mpi_library
 from hpcai.comm.watchdog import timeouts
 from hpcai.errors import (
     CheckpointError,
@@ -29,20 +32,20 @@ from tests.support.comm.ending import Ended
 
 @pytest.fixture(autouse=True)
 def new_job(monkeypatch):
-    monkeypatch.setattr(job, "_job", job._Job())
+    monkeypatch.setattr(this_job, "__dict__", {})
 
 
 @pytest.mark.parametrize("enabled", ["0", "1"])
 def test_a_timeout_requests_a_restart_only_under_ulfm(monkeypatch, enabled):
     monkeypatch.setenv(ulfm.ENABLED, enabled)
     assert RanksLost.exit_code not in (0, 1, StallError("").exit_code)
-    assert job.exit_code(StallError("late")) == (
+    assert ending.exit_code(StallError("late")) == (
         RanksLost.exit_code if enabled == "1" else StallError("").exit_code
     )
-    assert job.exit_code(ZeroDivisionError()) == 1
-    assert job.exit_code(UsageError("wrong")) == UsageError("").exit_code
-    assert job.exit_code(CheckpointError("none")) == CheckpointError("").exit_code
-    assert job.exit_code(RanksLost("two")) == RanksLost.exit_code
+    assert ending.exit_code(ZeroDivisionError()) == 1
+    assert ending.exit_code(UsageError("wrong")) == UsageError("").exit_code
+    assert ending.exit_code(CheckpointError("none")) == CheckpointError("").exit_code
+    assert ending.exit_code(RanksLost("two")) == RanksLost.exit_code
 
 
 @pytest.mark.parametrize("outlived, enabled", [(False, "0"), (True, "0"), (False, "1")])
@@ -54,15 +57,15 @@ def test_where_ranks_have_failed_or_may_a_program_ends_after_a_vote(
         leave=lambda: requested.append("leave"),
         transport=SimpleNamespace(all_agree=lambda fine: requested.append(fine)),
     )
-    monkeypatch.setattr(job._job, "world", world)
-    monkeypatch.setattr(job._job, "replaced", outlived)
+    monkeypatch.setattr(this_job, "world", world)
+    monkeypatch.setattr(this_job, "replaced", outlived)
     monkeypatch.setenv(ulfm.ENABLED, enabled)
     if not outlived and enabled == "0":
-        assert job.end(4) == 4
+        assert ending.end(4) == 4
         assert requested == ends == []
         return
     with pytest.raises(Ended):
-        job.end(4)
+        ending.end(4)
     assert requested == ["leave", True]
     assert ends == [("exit", 4)]
 
@@ -71,23 +74,23 @@ def test_a_rank_ends_without_a_vote_if_the_others_are_in_a_recovery(ends, monkey
     def leave():
         raise RankFailed("another")
 
-    monkeypatch.setattr(job._job, "world", SimpleNamespace(leave=leave))
-    monkeypatch.setattr(job._job, "replaced", True)
+    monkeypatch.setattr(this_job, "world", SimpleNamespace(leave=leave))
+    monkeypatch.setattr(this_job, "replaced", True)
     with pytest.raises(Ended):
-        job.end(4)
+        ending.end(4)
     assert ends == [("exit", 4)]
 
 
 def test_an_adopted_communicator_is_the_world(monkeypatch):
-    job.adopt("those that live")
+    elastic.adopt("those that live")
     assert job.init() == "those that live"
-    assert job._job.replaced is True
+    assert this_job.replaced is True
 
 
 def launched(monkeypatch, folder, launch, library, world=1):
     """mpi4py's module of such a library, in a process that was launched so."""
-    monkeypatch.setattr(job.sys, "executable", str(folder / "python"))
-    for module in (job, job.library):
+    monkeypatch.setattr(sys, "executable", str(folder / "python"))
+    for module in (start, mpi_library):
         monkeypatch.setattr(module, "launch", lambda: launch)
     version = (5 if "5" in library else 4, 0)
     return SimpleNamespace(
@@ -121,24 +124,24 @@ def test_singleton_ranks_are_refused_with_one_message_from_rank_0(
 ):
     (tmp_path / "mpirun").write_text("")
     slept = []
-    monkeypatch.setattr(job.library, "time", SimpleNamespace(sleep=slept.append))
+    monkeypatch.setattr(mpi_library, "time", SimpleNamespace(sleep=slept.append))
     MPI = launched(monkeypatch, tmp_path, Launch(name, rank, size, size), library, world)
     if raises is None:
-        job._refuse_singletons(MPI)
+        start._refuse_singletons(MPI)
     elif raises is SystemExit:
         with pytest.raises(SystemExit) as ended:
-            job._refuse_singletons(MPI)
+            start._refuse_singletons(MPI)
         assert ended.value.code == 1
         assert slept[0] >= 0.5  # rank 0's words come before the launcher ends it
     else:
         with pytest.raises(LaunchError, match=raises):
-            job._refuse_singletons(MPI)
+            start._refuse_singletons(MPI)
 
 
 def test_without_an_mpirun_beside_python_none_is_named(monkeypatch, tmp_path):
     MPI = launched(monkeypatch, tmp_path, Launch("mpiexec", 0, 2, 2), "MPICH 5")
     with pytest.raises(LaunchError, match="Start with the launcher of MPICH 5, or install"):
-        job._refuse_singletons(MPI)
+        start._refuse_singletons(MPI)
 
 
 def test_mpich_without_pmix_is_refused_before_it_aborts(monkeypatch, tmp_path):
@@ -156,7 +159,7 @@ def test_mpich_without_pmix_is_refused_before_it_aborts(monkeypatch, tmp_path):
             if aborts
             else contextlib.nullcontext()
         ):
-            job.library._require_pmix(MPI)
+            mpi_library._require_pmix(MPI)
 
 
 @pytest.mark.parametrize(
@@ -173,12 +176,12 @@ def test_the_start_is_limited_as_waits_are_but_not_below_15_s(
     monkeypatch, rank, size, timeout_s, enabled, limit_s, code
 ):
     created = []
-    for module in (job, job.arrival):
+    for module in (start, start.arrival):
         monkeypatch.setattr(module, "launch", lambda: Launch("srun", rank, size, 10, rank % 10))
     monkeypatch.setattr(timeouts, "timeout_s", lambda: timeout_s)
     monkeypatch.setattr(deadlines, "deadline", lambda *arguments: created.append(arguments))
     monkeypatch.setenv(ulfm.ENABLED, enabled)
-    job._start_deadline()
+    start._start_deadline()
     assert created[0][:2] == (limit_s, code)
     assert (
         f"[rank {rank}] StallError: MPI did not start on all {size} ranks within "
@@ -187,9 +190,9 @@ def test_the_start_is_limited_as_waits_are_but_not_below_15_s(
 
 
 def test_a_world_of_one_waits_for_nobody_at_its_start(monkeypatch):
-    monkeypatch.setattr(job, "launch", lambda: Launch("", 0, 1, 1))
+    monkeypatch.setattr(start, "launch", lambda: Launch("", 0, 1, 1))
     monkeypatch.setattr(deadlines, "deadline", None)
-    with job._start_deadline():
+    with start._start_deadline():
         pass
 
 
@@ -200,11 +203,11 @@ def test_variables_that_make_no_sense_are_refused_first_by_rank_0(monkeypatch, r
     def check():
         raise UsageError("wrong")
 
-    monkeypatch.setattr(job.environment, "check", check)
-    monkeypatch.setattr(job, "launch", lambda: Launch("srun", rank, 8, 8))
-    monkeypatch.setattr(job, "time", SimpleNamespace(sleep=naps.append))
+    monkeypatch.setattr(start.environment, "check", check)
+    monkeypatch.setattr(start, "launch", lambda: Launch("srun", rank, 8, 8))
+    monkeypatch.setattr(start, "time", SimpleNamespace(sleep=naps.append))
     with pytest.raises(UsageError):
-        job._check_environment()
+        start.check_environment()
     assert naps == [slept]
 
 
@@ -224,22 +227,22 @@ def hooks(monkeypatch):
         limit_waits=lambda seconds: None,
     )
     done.closed = []
-    monkeypatch.setattr(job, "init", lambda: done.world)
+    this_job.world = done.world
     monkeypatch.setattr(
-        job.library,
+        mpi_library,
         "load",
         lambda: SimpleNamespace(
             COMM_WORLD=comm, COMM_SELF=None, Is_finalized=lambda: done.finalized
         ),
     )
-    monkeypatch.setattr(job.guard, "shut_all", done.closed.append)
+    monkeypatch.setattr(ending.guard, "shut_all", done.closed.append)
     monkeypatch.setattr(deadlines, "kill_launcher_later", lambda: done.order.append("last resort"))
-    monkeypatch.setattr(job, "time", SimpleNamespace(sleep=done.naps.append))
-    monkeypatch.setattr(job.sys, "excepthook", sys.excepthook)
-    monkeypatch.setattr(job.threading, "excepthook", threading.excepthook)
-    monkeypatch.setattr(job.library, "end_before_finalize", done.left.append)
+    monkeypatch.setattr(ending, "time", SimpleNamespace(sleep=done.naps.append))
+    monkeypatch.setattr(sys, "excepthook", sys.excepthook)
+    monkeypatch.setattr(threading, "excepthook", threading.excepthook)
+    monkeypatch.setattr(mpi_library, "end_before_finalize", done.left.append)
     monkeypatch.setattr(
-        job.os, "register_at_fork", lambda after_in_child: done.forked.append(after_in_child)
+        os, "register_at_fork", lambda after_in_child: done.forked.append(after_in_child)
     )
     monkeypatch.setenv(ulfm.ENABLED, "0")
     return done
@@ -268,7 +271,7 @@ def raised(error):
 def test_an_error_that_nobody_catches_ends_the_job_with_words_that_name_the_rank(
     hooks, capsys, error, code, words
 ):
-    job._install_hooks(hooks.world)
+    ending.install_hooks(hooks.world)
     sys.excepthook(*raised(error))
     lines = capsys.readouterr().err.splitlines()
     assert hooks.aborted == [code]
@@ -284,7 +287,7 @@ def test_an_error_that_nobody_catches_ends_the_job_with_words_that_name_the_rank
 
 
 def test_ranks_print_errors_in_turn_within_4_s(hooks):
-    job._install_hooks(hooks.world)
+    ending.install_hooks(hooks.world)
     for rank, nap in ((0, 0.0), (1, 0.4), (9, 3.6), (10, 4.0), (500, 4.0)):
         hooks.world.rank = rank
         hooks.naps.clear()
@@ -294,7 +297,7 @@ def test_ranks_print_errors_in_turn_within_4_s(hooks):
 
 @pytest.mark.parametrize("value", [ZeroDivisionError("there"), None])
 def test_an_uncaught_error_on_a_thread_ends_the_job(hooks, capsys, value):
-    job._install_hooks(hooks.world)
+    ending.install_hooks(hooks.world)
     threading.excepthook(
         SimpleNamespace(exc_type=ZeroDivisionError, exc_value=value, exc_traceback=None)
     )
@@ -306,10 +309,10 @@ def test_a_rank_that_ends_while_others_wait_ends_the_job(hooks, capsys):
     def leave():
         raise UsageError("others wait")
 
-    job._install_hooks(hooks.world)
+    ending.install_hooks(hooks.world)
     hooks.left[0]()
     assert hooks.aborted == []
-    assert hooks.closed == [job.ENDED]
+    assert hooks.closed == [ending.ENDED]
     hooks.world.leave = leave
     hooks.left[0]()
     assert hooks.aborted == [UsageError("").exit_code]
@@ -320,7 +323,7 @@ def test_a_rank_that_ends_while_others_wait_ends_the_job(hooks, capsys):
 
 
 def test_a_forked_child_is_no_rank(hooks):
-    job._install_hooks(hooks.world)
+    ending.install_hooks(hooks.world)
     assert sys.excepthook is not sys.__excepthook__
     hooks.forked[0]()
     assert sys.excepthook is sys.__excepthook__
@@ -332,7 +335,7 @@ def test_a_world_of_one_ends_as_any_program_but_for_errors_of_hpcai(hooks, capsy
     shown = []
     monkeypatch.setattr(sys, "__excepthook__", lambda kind, error, trace: shown.append(kind))
     monkeypatch.setattr(threading, "__excepthook__", lambda args: shown.append(args.exc_type))
-    job._install_hooks(hooks.world)
+    ending.install_hooks(hooks.world)
     assert hooks.left == hooks.forked == []
     with pytest.raises(SystemExit, match="2"):
         sys.excepthook(*raised(UsageError("no such\noption")))
@@ -361,9 +364,9 @@ def test_a_new_rank_takes_the_transport_of_all(monkeypatch):
     MPI = SimpleNamespace(Comm=SimpleNamespace(Get_parent=lambda: parent))
     monkeypatch.setattr(deadlines, "deadline", limit)
     monkeypatch.setattr(deadlines, "collective_deadline", limit)
-    monkeypatch.setattr(job.library, "load", lambda: MPI)
-    monkeypatch.setattr(job, "MpiTransport", lambda comm: ("transport", comm))
-    assert job.merge_with_parents() == ("transport", "merged")
+    monkeypatch.setattr(mpi_library, "load", lambda: MPI)
+    monkeypatch.setattr(elastic, "MpiTransport", lambda comm: ("transport", comm))
+    assert elastic.merge_with_parents() == ("transport", "merged")
     assert merged == [True]
     assert limited == [
         ((60.0,), {"code": 0}),
@@ -375,9 +378,9 @@ def test_a_new_rank_whose_others_failed_meanwhile_is_no_failure(ends, monkeypatc
     def load():
         raise LaunchError("no more")
 
-    monkeypatch.setattr(job.library, "load", load)
+    monkeypatch.setattr(mpi_library, "load", load)
     with pytest.raises(Ended):
-        job.merge_with_parents()
+        elastic.merge_with_parents()
     assert ends == [("exit", 0)]
 
 
@@ -389,20 +392,21 @@ def test_a_start_gives_the_world_and_rank_0_says_what_is_slow(
 ):
     did = []
     transport = SimpleNamespace(rank=rank, size=1, transport=Mock())
-    monkeypatch.setattr(job, "_check_environment", lambda: did.append("environment"))
-    monkeypatch.setattr(job, "_start_deadline", contextlib.nullcontext)
+    monkeypatch.setattr(start, "check_environment", lambda: did.append("environment"))
+    monkeypatch.setattr(start, "_start_deadline", contextlib.nullcontext)
     monkeypatch.setattr(
-        job.library, "load", lambda: SimpleNamespace(COMM_WORLD=SimpleNamespace(Dup=lambda: "dup"))
+        mpi_library, "load", lambda: SimpleNamespace(COMM_WORLD=SimpleNamespace(Dup=lambda: "dup"))
     )
-    monkeypatch.setattr(job.arrival, "of_job", contextlib.nullcontext)
-    monkeypatch.setattr(job, "_adopt_world", lambda MPI: did.append("singletons"))
-    monkeypatch.setattr(job, "_place", lambda MPI, world, is_world: did.append("cores"))
-    monkeypatch.setattr(job, "first_transport", lambda comm: {"dup": transport}[comm])
-    monkeypatch.setattr(job, "Communicator", lambda transport: transport)
+    monkeypatch.setattr(start.arrival, "of_job", contextlib.nullcontext)
+    monkeypatch.setattr(start, "adopt_world", lambda MPI: did.append("singletons"))
+    monkeypatch.setattr(start, "place", lambda MPI, world, is_world: did.append("cores"))
+    monkeypatch.setattr(start, "first_transport", lambda comm: {"dup": transport}[comm])
+    for module in (start, elastic):
+        monkeypatch.setattr(module, "Communicator", lambda transport: transport)
     monkeypatch.setattr(timeouts, "start_watchdog", lambda world: did.append("watch"))
-    monkeypatch.setattr(job, "_install_hooks", lambda world: did.append("hooks"))
-    monkeypatch.setattr(job.ops, "is_native", lambda: native)
-    monkeypatch.setattr(job.environment, "warn_unknown", lambda who: did.append("unknown"))
+    monkeypatch.setattr(ending, "install_hooks", lambda world: did.append("hooks"))
+    monkeypatch.setattr(start.ops, "is_native", lambda: native)
+    monkeypatch.setattr(start.environment, "warn_unknown", lambda who: did.append("unknown"))
     assert job.init() is transport
     assert job.init() is transport
     assert did == [
@@ -415,9 +419,9 @@ def test_a_start_gives_the_world_and_rank_0_says_what_is_slow(
     ]
     assert ("native kernels are not built" in capsys.readouterr().err) is words
     hooked = []
-    monkeypatch.setattr(job, "_install_hooks", hooked.append)
+    monkeypatch.setattr(ending, "install_hooks", hooked.append)
     other = SimpleNamespace(rank=1)
-    assert job.join(other) is job.init() is other
+    assert elastic.join(other) is job.init() is other
     assert hooked == [other]
 
 
@@ -431,7 +435,7 @@ def test_an_error_of_all_ranks_is_one_line_and_its_code(hooks, capsys, monkeypat
 
     hooks.world.leave = leave
     hooks.world.rank = 0
-    job._install_hooks(hooks.world)
+    ending.install_hooks(hooks.world)
     error = UsageError("no such\noption")
     error.everywhere = True
     with contextlib.nullcontext() if alone else pytest.raises(SystemExit, match="2"):
@@ -454,7 +458,7 @@ def test_the_name_of_a_program_is_a_text_that_is_not_empty(program):
 def test_the_default_is_the_only_guest_until_there_is_a_world(monkeypatch):
     guests = {1: threads.alone(), 2: threads.alone()}
     monkeypatch.setattr(job.handles, "intracommunicator", int)
-    monkeypatch.setattr(job.guest, "known", guests.get)
+    monkeypatch.setattr(guest, "known", guests.get)
     monkeypatch.setattr(job, "first_guest_listeners", [listener := Mock()])
     assert job.init(guests[2]) is guests[2]
     assert job.is_part() is False
@@ -465,7 +469,7 @@ def test_the_default_is_the_only_guest_until_there_is_a_world(monkeypatch):
     with pytest.raises(UsageError, match="with several communicators"):
         job.default()
     monkeypatch.setenv("HPCAI_PROGRAM", "learner")
-    monkeypatch.setattr(job, "_start", str.upper)
+    monkeypatch.setattr(start, "make_world", str.upper)
     assert job.is_part() is True
     assert job.default() == "LEARNER"
     assert job.is_part() is False
@@ -477,7 +481,7 @@ def test_a_communicator_has_all_ranks_if_it_is_as_large_as_the_world():
     comm = threads.alone()
     assert (job.has_all(comm), job.has_all(None)) == (True, False)
     for size in (1, 2):
-        job.adopt(SimpleNamespace(size=size))
+        elastic.adopt(SimpleNamespace(size=size))
         assert job.has_all(comm) is (size == 1)
 
 
@@ -487,20 +491,20 @@ def test_a_communicator_has_all_ranks_if_it_is_as_large_as_the_world():
 def test_newcomers_end_with_0_unless_only_they_are_left(ends, came_later, size, stays):
     group = Mock(size=size)
     world = Mock(size=3, split={int(came_later): group}.get, transport=Mock(all_agree=bool))
-    assert job.release_newcomers(world, came_later) is (group if stays else None)
+    assert elastic.release_newcomers(world, came_later) is (group if stays else None)
     with pytest.raises(Ended):
-        job.end(4)
+        ending.end(4)
     assert ends == [("exit", 4 if stays else 0)]
 
 
 @pytest.mark.parametrize("under_ulfm", [False, True])
 def test_a_failed_program_ends_the_other_programs(ends, hooks, monkeypatch, under_ulfm):
-    assert job.end(4, failed=True) == 4
-    job._job.has_other_programs = True
-    assert job.end(4) == 4
+    assert ending.end(4, failed=True) == 4
+    this_job.has_other_programs = True
+    assert ending.end(4) == 4
     monkeypatch.setenv(ulfm.ENABLED, str(int(under_ulfm)))
     with pytest.raises(Ended, match="4"):
-        job.end(4, failed=True)
+        ending.end(4, failed=True)
     assert hooks.order == (["last resort"] if under_ulfm else ["last resort", "abort"])
     assert hooks.naps == ([1.2] if under_ulfm else [1.2, deadlines.LAUNCHER_GRACE_S])
 
@@ -510,9 +514,9 @@ def test_survivors_abort_their_own_communicator_and_the_last_exits(
     ends, hooks, monkeypatch, is_last
 ):
     monkeypatch.setattr(ulfm, "is_last", lambda transport: is_last)
-    job.adopt(hooks.world)
+    elastic.adopt(hooks.world)
     hooks.world.transport = transport = Mock()
-    job._install_hooks(hooks.world)
+    ending.install_hooks(hooks.world)
     with contextlib.suppress(Ended):
         sys.excepthook(*raised(preempted(0, 3)))
     assert ends + transport.mock_calls == [("exit", 85) if is_last else call.comm.Abort(85)]
@@ -526,10 +530,10 @@ def test_survivors_abort_their_own_communicator_and_the_last_exits(
     ],
 )
 def test_how_a_survivor_waits_for_the_others_at_its_exit(hooks, error, calls):
-    hooks.world = world = Mock(size=2)
+    this_job.world = world = Mock(size=2)
     world.leave.side_effect = error
-    job._install_hooks(world)
-    job._job.replaced = True
+    ending.install_hooks(world)
+    this_job.replaced = True
     hooks.left[0]()
     assert world.mock_calls == [call.guard.take_over(), *calls]
     assert hooks.aborted == []
@@ -546,20 +550,21 @@ def preempted(run_rank, run_size):
 def start_guest(ends, hooks, monkeypatch):
     """A function that starts hpcai on one rank of a host program that has `size` ranks."""
     monkeypatch.setattr(job.handles, "intracommunicator", lambda handle: threads.alone())
-    monkeypatch.setattr(job, "guest", Mock(known=lambda comm: None, make=lambda comm: comm))
+    monkeypatch.setattr(guest, "known", lambda comm: None)
+    monkeypatch.setattr(guest, "make", lambda comm: comm)
     for name in ("launcher", "placement", "pools", "environment"):
-        monkeypatch.setattr(job, name, Mock())
+        monkeypatch.setattr(start, name, Mock())
 
-    place = job._place
-    monkeypatch.setattr(job, "_place", lambda MPI, comm: place(MagicMock(), MagicMock()))
-    job.placement.idle_cores.return_value = ""
-    job.placement.decide.return_value = MagicMock(threads=1, cores=1)
+    place = start.place
+    monkeypatch.setattr(start, "place", lambda MPI, comm: place(MagicMock(), MagicMock()))
+    start.placement.idle_cores.return_value = ""
+    start.placement.decide.return_value = MagicMock(threads=1, cores=1)
 
-    def start(size):
-        vars(job.library.load().COMM_WORLD).update(rank=size - 1, size=size)
+    def start_among(size):
+        vars(mpi_library.load().COMM_WORLD).update(rank=size - 1, size=size)
         job.default(1)
 
-    return start
+    return start_among
 
 
 def test_guests_prepare_their_process_once_and_hook_it_only_among_other_ranks(start_guest):
@@ -568,9 +573,9 @@ def test_guests_prepare_their_process_once_and_hook_it_only_among_other_ranks(st
         start_guest(size)
         excepthooks.append(sys.excepthook)
     assert excepthooks[0] is excepthooks[1] is not excepthooks[2] is excepthooks[3]
-    assert job.pools.fit.call_count == 1
-    assert job.environment.check.called
-    job.launcher.adopt_world.assert_called_with(1, 2)
+    assert start.pools.fit.call_count == 1
+    assert start.environment.check.called
+    start.launcher.adopt_world.assert_called_with(1, 2)
 
 
 def test_a_guest_calls_the_hosts_hooks_and_aborts_while_mpi_runs(start_guest, hooks, capsys):
@@ -589,7 +594,7 @@ def test_a_guest_calls_the_hosts_hooks_and_aborts_while_mpi_runs(start_guest, ho
 @pytest.mark.parametrize("is_guest", [False, True])
 def test_a_preempted_run_exits_without_an_abort(start_guest, hooks, capsys, is_guest):
     sys.excepthook = sys.__excepthook__
-    start_guest(3) if is_guest else job._install_hooks(hooks.world)
+    start_guest(3) if is_guest else ending.install_hooks(hooks.world)
     for rank, printed in enumerate(["Preempted: as asked\n", ""]):
         with pytest.raises(SystemExit, match="85"):
             sys.excepthook(*raised(preempted(rank, 3)))
@@ -603,9 +608,9 @@ def test_a_preempted_run_exits_without_an_abort(start_guest, hooks, capsys, is_g
 def test_a_failed_start_is_one_line_of_the_rank_whose_turn_it_is(
     hooks, monkeypatch, capfd, has_turn
 ):
-    monkeypatch.setattr(job.library, "load", Mock(side_effect=LaunchError("no MPI")))
-    monkeypatch.setattr(job.mismatch, "takes_turn", lambda launched: has_turn)
-    monkeypatch.setattr(job.host, "age_s", lambda: 2.5)
+    monkeypatch.setattr(mpi_library, "load", Mock(side_effect=LaunchError("no MPI")))
+    monkeypatch.setattr(ending.mismatch, "takes_turn", lambda launched: has_turn)
+    monkeypatch.setattr(start.host, "age_s", lambda: 2.5)
     sys.excepthook = sys.__excepthook__
     assert job.position().size == 1
     monkeypatch.setattr(job, "launch", lambda: Launch("PALS", 0, 1, 1, knows_size=False))
@@ -618,6 +623,6 @@ def test_a_failed_start_is_one_line_of_the_rank_whose_turn_it_is(
 
 
 def test_a_stall_on_a_thread_ends_a_world_of_one(ends, hooks):
-    job._install_hooks(threads.alone())
+    ending.install_hooks(threads.alone())
     with pytest.raises(Ended, match="1"):
         threading.excepthook(threading.ExceptHookArgs([*raised(StallError("the GPU")), None]))

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.comm.jobs import job, rank_failure
+from hpcai.comm.jobs import elastic, rank_failure
 from hpcai.comm.jobs.rank_failure import Membership, training_ranks
 from hpcai.comm.watchdog import timeouts, watch
 from hpcai.errors import RankFailed, UsageError
@@ -58,7 +58,7 @@ def test_a_rank_whose_split_from_newcomers_fails_votes_against():
         revoke=lambda: revoked.append(True), all_agree=lambda fine: votes.append(fine) or fine
     )
     with pytest.raises(RankFailed, match="while the ranks that came later were separated"):
-        job.release_newcomers(SimpleNamespace(split=split, transport=transport, size=3), False)
+        elastic.release_newcomers(SimpleNamespace(split=split, transport=transport, size=3), False)
     assert votes == [False]
     assert revoked == [True]
 

@@ -253,11 +253,11 @@ def test_a_new_rank_of_the_script_finds_the_model_and_not_the_checkout_beside_it
 
 STUCK = """
 import ctypes
-from hpcai.comm.jobs import job
+from hpcai.comm.jobs import elastic
 from hpcai.comm.transport.mpi import library
-job.JOIN_TIMEOUT_S = 0.5
+elastic.JOIN_TIMEOUT_S = 0.5
 library.load = lambda: ctypes.PyDLL(None).sleep(1000)  # like MPI_Init in mpi4py's import: no other thread of Python gets its turn
-job.merge_with_parents()
+elastic.merge_with_parents()
 """
 
 

@@ -15,12 +15,13 @@ import weakref
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from hpcai.comm.base import rank_lists, tree
 from hpcai.comm.base.protocols import start_expected
+from hpcai.comm.checking import checks
 from hpcai.comm.launch import identity
 from hpcai.comm.launch.host import boot_id
 from hpcai.comm.launch.launcher import pretended_node
@@ -28,12 +29,14 @@ from hpcai.comm.transport import splitting
 from hpcai.comm.transport.mpi import freeing, library, reductions, ulfm
 from hpcai.comm.transport.mpi.requests import AGREEMENT, MpiRequest
 from hpcai.comm.transport.shared_memory import mapping
-from hpcai.comm.transport.tls.route import Route, TlsRequest, meet, require_same_choice
 from hpcai.comm.watchdog import timeouts
 from hpcai.common import log
 from hpcai.common.text import counted
 from hpcai.common.xp import Array
-from hpcai.errors import HpcaiError, LaunchError, RankFailed
+from hpcai.errors import HpcaiError, LaunchError, RankFailed, UsageError
+
+if TYPE_CHECKING:
+    from hpcai.comm.transport.tls.route import Route, TlsRequest
 
 MESSAGE_BYTES = 1 << 30
 """The longest library call. Longer arrays are cut, since Open MPI rejects counts from 2**31 on."""
@@ -55,6 +58,32 @@ CONNECTING_TAG = 31998
 
 AGREEING_TAG = 31997
 """The tag of messages that compare calls."""
+
+
+def require_same_choice(comm: Any) -> None:
+    """Settle whether this process encrypts, before the first message on an mpi4py communicator.
+
+    Collective.
+
+    Rank 0 first makes the job's key if that is needed.
+    Raises: UsageError on all ranks if only some ranks encrypt.
+    """
+    identity.ask(identity.encrypts())
+    identity.choice.plain = not identity.choice.asked
+    choices = bytearray(comm.size)
+    if identity.choice.asked and comm.rank == 0:
+        identity.make_default_key()
+    comm.Allgather(bytes([identity.choice.asked]), choices)
+    if len(set(choices)) > 1:
+        others = checks.name_ranks([rank for rank, encrypts in enumerate(choices) if not encrypts])
+        advice = (
+            "give --encrypt to all ranks, or pass the variable on, as by Open MPI's mpirun -x "
+            "HPCAI_ENCRYPT"
+        )
+        message = f"expected encryption on all ranks or on none, got none on {others}; {advice}"
+        error = UsageError(message)
+        error.everywhere = True
+        raise error
 
 
 def first_transport(comm: Any) -> MpiTransport:
@@ -122,6 +151,8 @@ class MpiTransport:
 
     def _make_route(self) -> Route:
         """Exchange the ranks' addresses, and return their TLS route. Collective."""
+        from hpcai.comm.transport.tls.route import meet  # here, since most jobs do not encrypt
+
         try:
             with self.failing("the exchange of addresses"):
                 return meet(self.comm)
@@ -152,6 +183,8 @@ class MpiTransport:
     ) -> MpiRequest | TlsRequest:
         """Start a send or a receive, by TLS or MPI. activity: names it in errors."""
         if self.route is not None:
+            from hpcai.comm.transport.tls.route import TlsRequest
+
             return TlsRequest(self, x, peer, self.first_tag + lane, activity, receives)
         init = self.comm.Recv_init if receives else self.comm.Send_init
         return self._start(init, x, peer, lane, activity)
@@ -461,7 +494,7 @@ class MpiTransport:
     def grow(self, count: int, command: Sequence[str]) -> MpiTransport:
         """Start ranks by MPI_Comm_spawn and MPI_Intercomm_merge.
 
-        The new ranks call `job.merge_with_parents`.
+        The new ranks call `elastic.merge_with_parents`.
 
         Raises: LaunchError if they cannot start.
         """

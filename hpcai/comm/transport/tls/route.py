@@ -250,30 +250,6 @@ class TlsRequest:
             raise IntegrityError(text) if survives else RankFailed(text)
 
 
-def require_same_choice(comm: Any) -> None:
-    """Settle whether this process encrypts, before the first message on an mpi4py communicator.
-
-    Collective.
-
-    Rank 0 first makes the job's key if that is needed.
-    Raises: UsageError on all ranks if only some ranks encrypt.
-    """
-    identity.ask(identity.encrypts())
-    identity.choice.plain = not identity.choice.asked
-    choices = bytearray(comm.size)
-    if identity.choice.asked and comm.rank == 0:
-        identity.make_default_key()
-    comm.Allgather(bytes([identity.choice.asked]), choices)
-    if len(set(choices)) > 1:
-        others = checks.name_ranks([rank for rank, encrypts in enumerate(choices) if not encrypts])
-        advice = (
-            "give --encrypt to all ranks, or pass the variable on, as by Open MPI's mpirun -x "
-            "HPCAI_ENCRYPT"
-        )
-        message = f"expected encryption on all ranks or on none, got none on {others}; {advice}"
-        raise _on_all_ranks(UsageError(message))
-
-
 def meet(comm: Any) -> Route:
     """Return the route of the processes of an mpi4py communicator. Collective.
 

@@ -10,7 +10,7 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
-from hpcai.comm import Communicator, Membership, all_or_none, guest, job, timeouts
+from hpcai.comm import Communicator, Membership, all_or_none, job, timeouts
 from hpcai.common import log
 from hpcai.common.text import counted
 from hpcai.run import recovery
@@ -55,7 +55,7 @@ def run(train: Callable[..., Any]) -> Callable[..., Any]:
                         state.sync()
 
         world = process_sets._world()
-        if _failure_ends_job(world if guest.has(world) else job.default()):
+        if _failure_ends_job(world if job.is_guest(world) else job.default()):
             state.sync()
             return until_done()
         timeouts.survive_timeouts()

@@ -11,7 +11,7 @@ import sys
 from hpcai.comm import (
     Membership,
     deadlines,
-    job,
+    elastic,
     run_and_agree,
     run_command,
     timeouts,
@@ -31,13 +31,15 @@ def main() -> int:
         # Python was started without the working folder, which may have the user's model
         commands.add_working_folder()
     timeouts.survive_timeouts()
-    transport = job.merge_with_parents()
+    transport = elastic.merge_with_parents()
     given_up = list[RankFailed]()
 
     with deadlines.collective_deadline(
-        "joining the others", RanksLost.exit_code, job.JOIN_TIMEOUT_S
+        "joining the others", RanksLost.exit_code, elastic.JOIN_TIMEOUT_S
     ):
-        outcome = run_and_agree(transport, lambda: newcomers.join(job.join(transport)), given_up)
+        outcome = run_and_agree(
+            transport, lambda: newcomers.join(elastic.join(transport)), given_up
+        )
         if outcome is None:
             return deadlines.quit()  # the other ranks continue without this one
     (joined,) = outcome  # run_and_agree wraps the result in a tuple

@@ -23,7 +23,7 @@ from collections.abc import Collection
 from time import perf_counter
 from typing import NamedTuple
 
-from hpcai.comm import Communicator, Membership, deadlines, job, training_ranks
+from hpcai.comm import Communicator, Membership, deadlines, elastic, training_ranks
 from hpcai.errors import NonFiniteError, RanksLost, UsageError
 from hpcai.run import recovery
 from hpcai.strategies.sharded import Sharded
@@ -106,7 +106,7 @@ def _replace_missing(training: ElasticTraining) -> bool:
     if training.settings.elastic != "grow" or training.comm.size >= training.membership.target_size:
         return True
     with deadlines.collective_deadline(
-        "the start of new ranks", RanksLost.exit_code, job.JOIN_TIMEOUT_S
+        "the start of new ranks", RanksLost.exit_code, elastic.JOIN_TIMEOUT_S
     ):
         return newcomers.spawn_ranks(training)
 

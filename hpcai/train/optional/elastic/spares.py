@@ -21,7 +21,7 @@ from hpcai.comm import (
     Membership,
     WorkGroup,
     deadlines,
-    job,
+    elastic,
     run_and_agree,
     threads,
     timeouts,
@@ -69,7 +69,7 @@ def training_ranks(
     WorkGroup(comm).on_all(lambda: warm_up(settings, dataset), "warming up")
     ranks = comm.split(0 if comm.rank < membership.target_size else None)
     if ranks is not None:
-        job.adopt(ranks)
+        elastic.adopt(ranks)
     return ranks
 
 

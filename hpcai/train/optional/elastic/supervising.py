@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from time import time
 
-from hpcai.comm import Communicator, Membership, timeouts
+from hpcai.comm import Communicator, Membership, elastic, timeouts
 from hpcai.comm import job as processes
 from hpcai.data.language.token_store import TokenStore
 from hpcai.errors import (
@@ -153,4 +153,4 @@ def _release_replacements(training: ElasticTraining, comm: Communicator) -> Comm
     """Return the communicator of the ranks that continue with their program; None on the others."""
     if training.settings.elastic != "grow":
         return comm
-    return processes.release_newcomers(comm, training.is_replacement)
+    return elastic.release_newcomers(comm, training.is_replacement)

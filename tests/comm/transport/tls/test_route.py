@@ -10,6 +10,7 @@ import pytest
 from hpcai.comm.launch import identity
 from hpcai.comm.launch.host import Process
 from hpcai.comm.transport.mpi import ulfm
+from hpcai.comm.transport.mpi.transport import require_same_choice
 from hpcai.comm.transport.tls import route
 from hpcai.comm.transport.tls.network import STRANGERS
 from hpcai.comm.transport.tls.route import Route, TlsRequest
@@ -211,5 +212,5 @@ def test_the_rank_that_does_not_encrypt_is_named(monkeypatch, encrypts):
     monkeypatch.setattr(identity, "make_default_key", None)  # only rank 0 makes it
     monkeypatch.setenv("HPCAI_ENCRYPT", str(encrypts))
     with pytest.raises(UsageError, match=f"got none on rank {1 - encrypts};"):
-        route.require_same_choice(second_of_two(bytes([1 - encrypts])))
+        require_same_choice(second_of_two(bytes([1 - encrypts])))
     assert identity.choice.plain == (not encrypts)
