@@ -13,6 +13,12 @@ pytestmark = pytest.mark.skipif(not pages.DOCS.exists(), reason="installed witho
 TENSORS = """
 from typing import Any
 import hpcai
+import hpcai.rl
+from hpcai.inference import Engine
+from hpcai.registry import Registry
+from hpcai.shrink import smaller
+
+print(hpcai.rl.ppo, hpcai.registry.register)
 
 class Tensor:
     def __dlpack__(self, **how: Any) -> Any: ...

@@ -5,6 +5,8 @@ import importlib.util
 import inspect
 import pickle
 import re
+import subprocess
+import sys
 from pathlib import Path
 from unittest import mock
 
@@ -66,6 +68,25 @@ def test_pages_and_examples_import_only_public_names():
             if not module.startswith("hpcai.torch."):  # these stand in for other libraries' modules
                 used = {name.split()[0] for name in names.split(", ")}
                 assert used <= {*reference.reached(module).__all__}, f"{path.name}: {module}"
+
+
+@pytest.mark.promise
+def test_the_short_paths_of_the_tools_give_no_warning():
+    program = """
+import hpcai.inference, hpcai.registry, hpcai.rl, hpcai.shrink
+from hpcai.registry import Registry
+from hpcai.rl import *
+from hpcai.shrink import smaller
+from hpcai.report.__main__ import main
+assert Registry is hpcai.registry.Registry is hpcai.tools.registry.folder.Registry
+assert callable(smaller) and callable(ppo) and hpcai.registry.__doc__
+"""
+    done = python(program, "-Werror::DeprecationWarning")
+    assert (done.returncode, done.stderr) == (0, "")
+    command = [sys.executable, "-Werror::DeprecationWarning", "-m", "hpcai.report", "--help"]
+    done = subprocess.run(command, capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert "python -m hpcai.report" in done.stdout
 
 
 def test_a_package_imports_its_modules_on_demand():

@@ -134,6 +134,22 @@ def test_a_package_imports_only_lower_tiers_and_layers(modules):
         assert target not in structure.imports(modules, modules[name].body)
 
 
+def test_the_map_in_the_architecture_has_each_folder_once():
+    page = PACKAGE.parent / "docs/architecture.md"
+    if not page.exists():
+        pytest.skip("installed without docs")
+    listing = page.read_text().split("```")[1]
+    assert len(listing.splitlines()) <= 40
+    for top, entries in re.findall(r"^(\w+)/\n((?: .*\n)+)", listing, re.MULTILINE):
+        folders = [path.name for path in (PACKAGE.parent / top).glob("[a-z]*") if has_source(path)]
+        assert sorted(re.findall(r"^  (\w+)/", entries, re.MULTILINE)) == sorted(folders)
+
+
+def has_source(folder):
+    """A checkout may keep the bytecode of folders that have moved."""
+    return any(path.suffix in (".py", ".cpp", ".hpp", ".cu") for path in folder.rglob("*"))
+
+
 def test_a_run_of_one_array_saves_and_resumes_without_data_and_nn(tmp_path):
     check = """
 import sys, numpy, hpcai
