@@ -176,7 +176,7 @@ SOURCES = {
             *(".xlsx", ".xlsm", ".xlsb", ".xls", ".ods"),
             *(".dta", ".sas7bdat", ".xpt"),
         ),
-        options=(*TABLE_OPTIONS, "hash_bits", "task"),
+        options=(*TABLE_OPTIONS, "hash_bits", "task", "test_fraction"),
     ),
     "npz:PATH": Source(
         "numpy arrays",

@@ -123,6 +123,8 @@ def _begin(training: Training) -> None:
     steps_are_left = job.step < training.total_steps
     if job.comm.on_root(lambda: resume.is_outdated(settings, training.saver.store, job.step)):
         job.saved_step = -1  # so that this step is saved again
+    elif not steps_are_left and job.comm.on_root(settings.origins.is_branch):
+        job.saved_step = -1  # no step will give this run's folder a model
     if steps_are_left:
         job.prepare_checkpoints(training.checkpoints_to_fit())
     job.comm.on_root(lambda: training.reporter.open(resume.changed(settings, job.step)))

@@ -179,12 +179,15 @@ LLAMA_3 = {
     "original_max_position_embeddings": 8,
 }
 WINDOWS = {"sliding_window": 8, "layer_types": ["sliding_attention", "full_attention"]}
+PHI_3 = {"original_max_position_embeddings": 16, "eos_token_id": 0, "bos_token_id": 0}
 LONGER = {
     "positions": ("llama", {}, {}),
     "theta": ("llama", {}, {"rope_theta": 5e5}),
     "scaled": ("llama", {"rope_parameters": LLAMA_3}, {"factor": 8.0}),
     "yarn": ("qwen3", {}, {"rope_type": "yarn", "factor": 4.0}),
     "linear": ("mistral", {}, {"rope_type": "linear", "factor": 4.0}),
+    "phi3, yarn": ("phi3", PHI_3, {"rope_type": "yarn", "factor": 4.0}),
+    "phi3, linear": ("phi3", PHI_3, {"rope_type": "linear", "factor": 4.0}),
     "windows": ("gemma3_text", WINDOWS, {"rope_theta": 2e6}),
     "adapters": ("qwen2", {}, {"rope_theta": 5e5}),
 }
@@ -209,14 +212,34 @@ def test_a_longer_context_trains_resumes_and_exports(name):
     assert not export(["run", "--to", "hf", "--output", "out"])
 
     exported = transformers.AutoModelForCausalLM.from_pretrained("out", attn_implementation="eager")
-    assert (exported.config.model_type, exported.config.max_position_embeddings) == (model_type, 64)
+    assert exported.config.model_type == ("llama" if model_type == "phi3" else model_type)
+    assert exported.config.max_position_embeddings == 64
     old, new = (one.config.rope_parameters for one in (original, exported))
     assert new.get("sliding_attention") == old.get("sliding_attention")
+    if model_type == "phi3":
+        del old["partial_rotary_factor"]
+        old.pop("original_max_position_embeddings", None)
     assert new.get("full_attention", new).items() >= (old.get("full_attention", old) | rope).items()
     tokens = np.arange(64)[None]
     expected = exported(torch.tensor(tokens)).logits[0].detach()
     (actual,) = restore("run").predictor.scores(tokens)
     np.testing.assert_allclose(actual, expected, atol=1e-4)
+
+
+def test_a_run_warns_at_its_start_if_it_cannot_be_exported(capsys):
+    write_pretrained("model", "phi3", partial_rotary_factor=0.5, **PHI_3)
+    architecture = {"positions": 64, "rope": {"rope_type": "yarn", "factor": 4.0}}
+    fit(
+        weights="model",
+        data="token-files:corpus",
+        architecture=architecture,
+        batch=2,
+        steps=1,
+        run_dir="run",
+    )
+    assert capsys.readouterr().err.count("--to hf` will refuse this run's model") == 1
+    assert export(["run", "--to", "hf", "--output", "out"])
+    assert "--to safetensors" in capsys.readouterr().err
 
 
 def test_a_corpus_s_copy_of_the_tokenizer_does_not_hide_the_model_s_settings():

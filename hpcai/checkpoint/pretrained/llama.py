@@ -16,7 +16,7 @@ from hpcai.checkpoint.pretrained.config import (
     full_box,
 )
 from hpcai.errors import UsageError
-from hpcai.nn.transformer import Transformer
+from hpcai.nn.transformer import Architecture, Transformer
 
 CONTEXT = 1024
 """The context length in training and evaluation, unless the model has fewer positions."""
@@ -162,6 +162,15 @@ def translate(config: ModelConfig) -> Translation:
         unused=UNUSED,
         eos=config.fields.get("eos_token_id"),
     )
+
+
+def can_have_rope(config: Mapping[str, Any], architecture: Architecture) -> bool:
+    """Return whether a config of this model type can describe these rotary positions.
+
+    A Phi-3 has no scaling but longrope; transformers even reads "yarn" there as longrope.
+    """
+    rope_type = architecture.rope.get("rope_type", "default")
+    return config.get("model_type") != "phi3" or rope_type in ("default", "longrope")
 
 
 def config_of(model: Transformer, eos: Sequence[int], path: str) -> dict[str, Any]:

@@ -41,7 +41,14 @@ from hpcai.data.table.names import (
     source_name,
     unique_names,
 )
-from hpcai.data.table.split_record import ROWS, SplitRecord, are_same_rows, checksum, signatures
+from hpcai.data.table.split_record import (
+    ROWS,
+    TEST_FRACTION_FIELD,
+    SplitRecord,
+    are_same_rows,
+    checksum,
+    signatures,
+)
 from hpcai.errors import DataError
 
 Encoding = Mapping[str, Any]
@@ -503,7 +510,9 @@ class Table:
         elif split:
             by = splits.SplitKeys("time", split["name"], np.concatenate(keys))
         all_targets = np.concatenate(targets) if targets else None
-        selected = self.record.select(self.subset, np.concatenate(present), by, all_targets)
+        fraction = self.encoding.get(TEST_FRACTION_FIELD)
+        has_label = np.concatenate(present)
+        selected = self.record.select(self.subset, has_label, by, all_targets, fraction)
         self._require_same_rows(checksum(np.concatenate(row_signatures)[selected]))
         return [*map(len, present)], selected
 

@@ -39,7 +39,13 @@ from hpcai.data.table.roles import (
     find_roles,
     named_like_model,
 )
-from hpcai.data.table.split_record import ROWS, SplitRecord, checksum, signatures
+from hpcai.data.table.split_record import (
+    ROWS,
+    TEST_FRACTION_FIELD,
+    SplitRecord,
+    checksum,
+    signatures,
+)
 from hpcai.data.table.splits import SplitKeys
 from hpcai.data.validation import Validation, split_off_validation
 from hpcai.errors import DataError
@@ -211,7 +217,11 @@ def _table_dataset(
             "keeps a column"
         )
     try:
-        split = _split(converted, roles, options, _given_split(full.sizes, options))
+        given = _given_split(full.sizes, options)
+        if not given and not options.test_fraction:
+            # Another fraction would test a model on rows that it has learned from.
+            options = options._replace(test_fraction=(roles.like or {}).get(TEST_FRACTION_FIELD))
+        split = _split(converted, roles, options, given)
     except DataError as error:
         raise DataError(f"{table.name}: {error}") from None
     notes = (*table.header.notes, *full.notes, *roles.notes)
@@ -353,6 +363,8 @@ def _given_split(sizes: Counter[str], options: DataOptions) -> list[int]:
         raise DataError(
             "a test file or x_test gives the test rows; leave --group-column and --time-column out"
         )
+    if options.test_fraction:
+        raise DataError("a test file or x_test gives the test rows; leave --test-fraction out")
     if options.validation and sizes["test"] and sizes["validation"]:
         raise DataError("a file gives the validation rows; leave --validation out")
     return [sizes["train"], sizes["train"] + (sizes["test"] or sizes["validation"])]
@@ -375,7 +387,9 @@ def _split(
     strata = None
     if validation and converted.keys is None:
         strata = _strata(converted.labels[0], roles, options)
-    rows = splits.split_rows(present, converted.keys, validation, strata, given)
+    rows = splits.split_rows(
+        present, converted.keys, validation, strata, given, options.test_fraction
+    )
     return _TableSplit(rows, validation, strata, given)
 
 
@@ -489,6 +503,8 @@ def _build_dataset(
     if options.like and options.like.get("columns", ()) is None:
         encoding["columns"] = None  # a run keeps its encoding
     encoding |= _reading_fields(converted.keys, roles, options)
+    if options.test_fraction:
+        encoding[TEST_FRACTION_FIELD] = options.test_fraction
     if encoding["columns"]:
         encoding[ROWS] = _split_record(split, x, y, bool(options.hash_bits))._asdict()
     else:

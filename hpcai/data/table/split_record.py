@@ -16,6 +16,11 @@ from hpcai.ops.reference.sparse import unpacked
 ROWS = "rows"
 """The field of an encoding that holds a SplitRecord."""
 
+TEST_FRACTION_FIELD = "test_fraction"
+"""The field with a run's --test-fraction. It is no part of the record, whose fields version 0.7
+checks; that version ignores it, and finds by the checksums that it cannot repeat the split.
+"""
+
 _TOLERANCE = 1e-4
 """How far a row's signature may move when a program saves the table again with fewer digits."""
 
@@ -47,7 +52,12 @@ class SplitRecord(NamedTuple):
         return np.array(self.strata)[targets] if self.strata else targets.reshape(-1)
 
     def select(
-        self, subset: str, present: Array, keys: SplitKeys | None, targets: Array | None
+        self,
+        subset: str,
+        present: Array,
+        keys: SplitKeys | None,
+        targets: Array | None,
+        test_fraction: float | None,
     ) -> Array:
         """Return the sorted rows for "train" or "test".
 
@@ -55,6 +65,7 @@ class SplitRecord(NamedTuple):
 
         Args:
             present: whether each row has a label.
+            test_fraction: the field TEST_FRACTION_FIELD of the encoding.
 
         Raises: DataError if the table is too small to be split.
         """
@@ -65,14 +76,15 @@ class SplitRecord(NamedTuple):
                     return np.flatnonzero(present)
                 present = np.append(present, True)  # stands for the test rows
         if subset == "test":
-            rows = split_rows(present, keys, validation=None, strata=None, given=self.given)
+            rows = split_rows(present, keys, None, None, self.given, test_fraction)
             return np.sort(rows.others[: len(rows.others) - rows.held])
         validation = None
         if self.validation:
             fraction, seed = self.validation[:2]
             validation = Validation(fraction, int(seed))
         strata = None if targets is None else self.strata_of(targets)
-        return np.sort(split_rows(present, keys, validation, strata, self.given).train)
+        rows = split_rows(present, keys, validation, strata, self.given, test_fraction)
+        return np.sort(rows.train)
 
 
 def signatures(x: Array) -> Array:

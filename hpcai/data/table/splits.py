@@ -53,8 +53,9 @@ def split_rows(
     validation: Validation | None,
     strata: Array | None,
     given: Sequence[int] = (),
+    test_fraction: float | None = None,
 ) -> RowSplit:
-    """Split the rows that have a label. The test rows are a fixed fifth, or the latest fifth.
+    """Split the rows that have a label. The test rows are a fixed part, or the latest.
 
     Args:
         present: (rows,) bool, whether a row has a label.
@@ -62,6 +63,7 @@ def split_rows(
         validation: the part of the training rows to hold out, if any.
         strata: see `validation_split`.
         given: if the files give the split, where the test rows and the validation rows start.
+        test_fraction: the part of the rows for testing; by default a fifth.
 
     Raises: DataError for an empty part.
     """
@@ -70,10 +72,10 @@ def split_rows(
     if given:
         train, test, held = np.split(np.arange(rows), given)
     elif keys is None:
-        train, test = hold_out(rows, TEST_FRACTION)
+        train, test = hold_out(rows, test_fraction or TEST_FRACTION)
     else:
         rng = random.generator(0, STREAM + 1)
-        train, test = _split_by_keys(keys, np.arange(rows), TEST_FRACTION, rng)
+        train, test = _split_by_keys(keys, np.arange(rows), test_fraction or TEST_FRACTION, rng)
     if not present.all():  # keep only the rows that have a label
         train, test, held = (part[present[part]] for part in (train, test, held))
     if not len(train) or not len(test):

@@ -135,6 +135,8 @@ def _original_config(weights: Weights) -> dict[str, Any] | None:
         return None
     if current_model.family != "llama" or current_model.architecture == original_model.architecture:
         return dict(described.inputs.config)
+    if not llama.can_have_rope(described.inputs.config, current_model.architecture):
+        return None
     config = llama.with_positions_of(current_model, described.inputs.config)
     return config if _function(_translate(config).transformer) == _function(current_model) else None
 

@@ -24,6 +24,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import Communicator, votes
+from hpcai.common import log
 from hpcai.common.text import counted, did_you_mean
 from hpcai.common.xp import Array, namespace, to_host, to_library
 from hpcai.data.dataset import Dataset
@@ -32,7 +33,7 @@ from hpcai.data.options import DataOptions
 from hpcai.data.validation import Validation, split
 from hpcai.errors import UsageError
 from hpcai.nn.external import TOLERANCE, called_with, difference, is_external, is_module, of_object
-from hpcai.nn.layers import Params
+from hpcai.nn.layers import Cache, Layer, Params, write_gradients
 from hpcai.nn.models import Model, caches, forward
 from hpcai.ops.signature import is_array
 from hpcai.optim.optimizers import Optimizer
@@ -132,6 +133,7 @@ def check_forward(
                 f"--model {name}: expected an array of {xp.__name__} from layer {layer.name!r}, "
                 f"got {_type_name(x)}"
             )
+        _warn_of_gradients(name, layer, zeros, cache, x)
     problem = (
         f"--model {name}: its loss does not take outputs of shape {x.shape[1:]} and targets of "
         f"{target.dtype} a sample"
@@ -139,6 +141,38 @@ def check_forward(
     call_or_refuse(problem + where, model.loss.evaluate, xp.empty_like(x), x, target, 1.0)
     if divided:
         _require_additive_loss(name, model, x, target, len(samples))
+
+
+UNWRITTEN = 1e30
+"""Stands in `grads` before a trial. No gradient of two samples is this large."""
+
+
+@log.advisory()
+def _warn_of_gradients(name: str, layer: Layer, params: Params, cache: Cache, y: Array) -> None:
+    """Warn if a layer does not overwrite the gradient of each of its parameters.
+
+    It is no refusal, since a layer may leave a parameter frozen on purpose.
+    """
+    if not params or getattr(layer.gradients, "__module__", "").startswith("hpcai."):
+        return
+    subject = f"--model {name}: layer {layer.name!r}"
+    if layer.gradients is None:
+        log.warn(
+            f"{subject} has parameters, but no `gradients` function, so they will not be trained. "
+            "Pass gradients= to nn.Layer."
+        )
+        return
+    xp = namespace(y)
+    grads = {key: xp.full(array.shape, UNWRITTEN, np.float32) for key, array in params.items()}
+    with np.errstate(all="ignore"):
+        write_gradients(layer, params, grads, dict(cache), xp.ones_like(y))
+    for key, gradient in grads.items():
+        if (gradient == UNWRITTEN).any():  # adding a gradient does not change so large a number
+            log.warn(
+                f"{subject}: its `gradients` does not overwrite all of grads[{key!r}], which holds "
+                "an earlier step's values. A gradient that it returns is ignored, and += adds to "
+                f"those values, so the model will train wrongly. Write grads[{key!r}][...] = ..."
+            )
 
 
 def _require_additive_loss(

@@ -130,11 +130,11 @@ RULES: list[tuple[Requirements, Requirements]] = [
     *(({name: ON}, {"data": _or_own(data_of(names_with_option(name)))}) for name in TABLE_OPTIONS),
     *(
         ({name: ON}, {"data": data_of(names_with_option(name))})
-        for name in ("data_memory", "skip_broken", "test_fraction")
+        for name in ("data_memory", "skip_broken")
     ),
     *(
         ({name: ON}, {"data": _or_own(data_of(names_with_option(name)))})
-        for name in ("sample_dim", "lead", "input_columns", "fill_values")
+        for name in ("sample_dim", "lead", "input_columns", "fill_values", "test_fraction")
     ),
     ({"data": data_of(names_with_option("data_memory"))}, _FOR_LOADERS),
     ({"weight_column": ON}, {"class_weights": OFF, "teacher": OFF, "model": other_than(*SPARSE)}),

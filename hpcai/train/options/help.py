@@ -13,7 +13,7 @@ from hpcai.common.options import declaration_of, flag
 from hpcai.nn.table import MODELS
 from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.train.options import readers
-from hpcai.train.options.options import GROUPS, RENAMED, Options
+from hpcai.train.options.options import GROUPS, RENAMED, Options, hint_for
 
 T = TypeVar("T")
 
@@ -134,6 +134,11 @@ class Flags(Parser[Options]):
             self.add_argument(
                 flag(old), dest=old, default=argparse.SUPPRESS, help=argparse.SUPPRESS
             )
+
+    def suggest_option(self, argument: str) -> str:
+        """Return the end of an error message that says what an unknown option may mean."""
+        name = argument.lstrip("-").partition("=")[0].replace("-", "_")
+        return hint_for(name) or super().suggest_option(argument)
 
     def error(self, message: str) -> NoReturn:
         """Raise argparse's error message as a UsageError of one line."""

@@ -96,6 +96,25 @@ RENAMED = {
 }
 """The present name for each old name of an option. Old names work, and print a notice."""
 
+_OF_OTHER_TRAINERS = {
+    **dict.fromkeys(
+        ("gpus", "gpu", "num_gpus", "devices"),
+        "to train on GPUs, pass --device cuda, and launch one rank for each GPU",
+    ),
+    "learning_rate": "is --lr meant?",
+    **{axis: f"is --mesh {axis}=N meant?" for axis in ("dp", "tp", "pp")},
+    **dict.fromkeys(("tensor_parallel", "tensor_parallel_size"), "is --mesh tp=N meant?"),
+    **dict.fromkeys(("pipeline_parallel", "pipeline_parallel_size"), "is --mesh pp=N meant?"),
+    "model_parallel": "pass --mesh tp=N for tensor parallelism, or --mesh pp=N for a pipeline",
+}
+"""Hints for the names that users know from elsewhere. The nearest spelling would mislead them."""
+
+
+def hint_for(name: str) -> str:
+    """Return the end of an error message about another trainer's option; else ""."""
+    return f" ({_OF_OTHER_TRAINERS[name]})" if name in _OF_OTHER_TRAINERS else ""
+
+
 OWN_LR = 1e-3
 """The default learning rate of a user's own optimizer."""
 
@@ -295,9 +314,9 @@ class Options:
     )
     test_fraction: float | None = _data(
         None,
-        "text, chat, token-files, data-files: fraction of the samples to hold out for testing, "
-        "unless there are test files (default: 0.1 of a text, 0.1 of the conversations up to 500, "
-        "and 0.2 of files)",
+        "tables, text, chat, token-files, data-files: fraction of the samples to hold out for "
+        "testing, unless there are test files (default: 0.1 of a text, 0.1 of the conversations up "
+        "to 500, else 0.2)",
         number(above=0, below=1),
         metavar="FRACTION",
     )

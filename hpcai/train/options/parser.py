@@ -25,7 +25,7 @@ from hpcai.common.text import did_you_mean, short_repr
 from hpcai.data import sources
 from hpcai.errors import UsageError
 from hpcai.train.options import defaults, readers
-from hpcai.train.options.options import RENAMED, Options
+from hpcai.train.options.options import RENAMED, Options, hint_for
 from hpcai.train.options.readers import Reader
 
 PATH_READERS = (readers.path, readers.textfile, readers.resume_source)
@@ -192,7 +192,7 @@ def _from_file(kind: type, path: str, overridden: Collection[str]) -> dict[str, 
                 "--config"
             )
         if name not in readers_of(kind):
-            hint = did_you_mean(name, readers_of(kind))
+            hint = hint_for(name) or did_you_mean(name, readers_of(kind))
             raise _refusal(f"--config {path} has {short_repr(name)}, which is not an option{hint}")
         is_path = readers_of(kind)[name] in PATH_READERS or name in MAY_HOLD_PATHS
         if is_path and isinstance(value, str) and name not in overridden:
@@ -214,7 +214,7 @@ def from_python(kind: type, values: Mapping[str, Any]) -> dict[str, Any]:
     options = {}
     for name, value in _by_new_names(values, str).items():
         if name not in readers_of(kind):
-            hint = did_you_mean(name, readers_of(kind))
+            hint = hint_for(name) or did_you_mean(name, readers_of(kind))
             raise _refusal(f"there is no option {short_repr(name)}{hint}")
         if value is None:
             continue

@@ -8,6 +8,7 @@ digits 0 to 9, without underscores or leading zeros, since other programs read t
 
 from __future__ import annotations
 
+import itertools
 import json
 import re
 import signal
@@ -27,6 +28,7 @@ MAX_F32 = 3e38
 
 MAX_TEXT_LENGTH = 4096
 MAX_NAMES = 1000
+MAX_JSON_DEPTH = 5
 
 _YAML_ON = ("true", "yes", "on")
 _YAML_OFF = ("false", "no", "off")
@@ -87,20 +89,31 @@ def text(value: Any) -> str:
 
 
 def json_object(value: Any) -> str:
-    """a JSON object in one line, or a mapping"""
-    return text(json.dumps(_with_types(value)) if isinstance(value, dict) else value)
+    """a JSON object in one line, or a mapping, of at most 5 levels"""
+    written = text(json.dumps(_with_types(value)) if isinstance(value, dict) else value)
+    # Later steps copy, compare and print the settings recursively.
+    depths = itertools.accumulate((mark in "[{") - (mark in "]}") for mark in written)
+    if max(depths) > MAX_JSON_DEPTH:
+        raise ValueError
+    return written
 
 
-def _with_types(value: Any) -> Any:
+def _with_types(value: Any, depth: int = 0) -> Any:
     """Return a value in which the texts of a configuration file are numbers and booleans again."""
+    if depth > MAX_JSON_DEPTH:
+        raise ValueError
     if isinstance(value, dict):
-        return {name: _with_types(one) for name, one in value.items()}
-    if isinstance(value, list):
-        return [_with_types(one) for one in value]
+        return {name: _with_types(one, depth + 1) for name, one in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [_with_types(one, depth + 1) for one in value]
+    if isinstance(value, str) and value.lower() in (*_YAML_ON, *_YAML_OFF):
+        return boolean(value)
     try:
         return json.loads(value)
     except (TypeError, ValueError):
         return value
+    except RecursionError:
+        raise ValueError from None
 
 
 def optional_text(value: Any) -> str:

@@ -23,6 +23,7 @@ from hpcai.common.options import flag
 from hpcai.common.text import counted
 from hpcai.data.sources import form_of, names_with_option
 from hpcai.nn.table import LANGUAGE, MODELS, SPARSE
+from hpcai.ops.wire import FORMATS
 from hpcai.parallel.mesh import Sizes
 from hpcai.strategies import named as strategies
 from hpcai.train.options.compatibility import (
@@ -49,6 +50,9 @@ _BUCKETED = {
 _HASHED = data_of(names_with_option("hash_bits"))._replace(
     test=lambda data: form_of(data) in ("table", None)
 )
+_GATHERED = ("topk", "dynamiq")
+"""The codecs, besides wire formats, whose payloads an all-reduce cannot sum."""
+
 _DECAYING = ("cosine", "wsd")
 _PRUNING = {"prune": Allowed(lambda prune: prune not in (None, "keep"), "FRACTION")}
 
@@ -86,7 +90,7 @@ EFFECTIVE_WITH: dict[str, Requirements] = {
     "balance": {"dp": SEVERAL},
     "allreduce_algorithm": {
         "dp": SEVERAL,
-        "zero": Allowed(lambda stage: stage == 0, "0 (or 1 with --compress)"),
+        "zero": Allowed(lambda stage: stage == 0, "0"),
     },
     "overlap": {"dp": SEVERAL, **_BUCKETED},
     "bucket_bytes": _BUCKETED,
@@ -178,6 +182,7 @@ def at_start(
     """
     lines = [
         *without_effect(options, axes),
+        *_algorithm_of_codec(options, axes),
         *_unused_patterns(options, arrays),
         *_surprises(options, samples, per_epoch, total, validates),
         *_limits_of_robust(options),
@@ -212,6 +217,23 @@ def without_effect(options: Options, axes: Sizes) -> list[str]:
                 "is ignored, so you can remove it."
             )
     return lines
+
+
+def _algorithm_of_codec(options: Options, axes: Sizes) -> Iterator[str]:
+    """Yield a line if the compressed gradients do not take the all-reduce that was asked for."""
+    codec = options.compress.partition(":")[0]
+    is_wire = codec in FORMATS
+    if options.allreduce_algorithm == "auto" or axes.dp == 1:
+        return
+    if is_wire and options.allreduce_algorithm == "nccl":  # which carries a wire format's records
+        return
+    if is_wire or codec in _GATHERED:
+        yield (
+            f"--allreduce-algorithm {options.allreduce_algorithm} does nothing for gradients that "
+            f"--compress {options.compress} has encoded, since they have an exchange of their own. "
+            "It applies only to what stays uncompressed. To compare algorithms, leave --compress "
+            "out."
+        )
 
 
 def _unused_patterns(options: Options, arrays: Sequence[str]) -> list[str]:

@@ -50,6 +50,12 @@ def require_data(settings: TrainingSettings, dataset: Dataset) -> None:
     """Raise UsageError or CheckpointError for options that cannot work with these data."""
     if settings.dtype == "f16":
         _require_f16_range(dataset)
+    is_own_data = own_name.is_own(settings.data)
+    if settings.test_fraction and is_own_data and "test_fraction" not in (dataset.encoding or {}):
+        raise UsageError(
+            "--test-fraction: expected a table or files as data, got arrays or samples; split them "
+            "yourself, as (x, y, x_test, y_test)"
+        )
     if settings.augment:
         augment.check(settings.augment, dataset, settings.image_channels)
     if settings.optimizer == "muon":

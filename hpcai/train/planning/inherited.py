@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import os
 from collections.abc import Collection
@@ -9,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from hpcai.checkpoint import finding
-from hpcai.checkpoint.described import RunMetadata
-from hpcai.checkpoint.pretrained import hub
+from hpcai.checkpoint.described import RunMetadata, StoredModel
+from hpcai.checkpoint.pretrained import hub, llama
 from hpcai.common import log
 from hpcai.common.options import flag
 from hpcai.data import sources
@@ -91,6 +92,7 @@ def shape_of_weights(
     architecture = values.get("architecture") or options.architecture
     if is_pretrained:
         _require_positions(weights, model.transformer, architecture, values["context"])
+        _warn_of_export(weights, model, architecture)
     if values["context"] < positions and not Architecture.from_json(architecture).positions:
         values["architecture"] = merged_architecture(
             architecture, json.dumps({"positions": positions})
@@ -140,6 +142,21 @@ def _require_positions(
         raise UsageError(
             f"expected a --context of at most {limit}, as --weights {weights} has, got {context}; "
             f"{advice}"
+        )
+
+
+def _warn_of_export(weights: str, model: StoredModel, architecture: str | None) -> None:
+    """Warn before the training if transformers cannot describe the model that it will give."""
+    chosen = Architecture.from_json(architecture)
+    if llama.can_have_rope(model.inputs.config or {}, chosen):
+        return
+    try:  # the export then writes a Llama
+        llama.config_of(dataclasses.replace(model.transformer, architecture=chosen), (), weights)
+    except UsageError:
+        log.warn(
+            f"transformers has no Phi-3 with the rope_type {chosen.rope['rope_type']}, so `hpcai "
+            "export --to hf` will refuse this run's model. To lengthen it and export it, raise "
+            'only its "rope_theta".'
         )
 
 

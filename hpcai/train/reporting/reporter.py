@@ -367,6 +367,8 @@ class Reporter:
             summary["bubble"], summary["bubble_in_theory"] = trace.bubbles(self.replica, timelines)
         if self.job.recoveries:
             summary["recoveries"] = self.job.recoveries
+        if self.stats.steps and (allreduce := summaries.allreduce(self.replica)):
+            summary["allreduce"] = allreduce
         if self.settings.compress != "none":
             from hpcai.strategies.wrappers import compressed
 

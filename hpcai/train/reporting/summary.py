@@ -6,11 +6,15 @@ import math
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
 from hpcai.comm import has_two_levels, stragglers
 from hpcai.comm.launch import placement
+from hpcai.common.log import advisory
 from hpcai.common.text import counted
 from hpcai.common.xp import namespace
 from hpcai.nn.metrics import MAX_SHOWN, format_amount, format_regression, format_variables
+from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import find_state, get_state
 from hpcai.strategies.wrappers import redundant
 from hpcai.train.options.options import RENAMED
@@ -55,6 +59,7 @@ def table(summary: dict[str, Any], written: list[Path], target: str = "") -> str
         *_loss_rows(summary),
         *_quality_rows(summary, target),
         *_speed_rows(summary),
+        *_allreduce_rows(summary),
         *_fault_rows(summary),
         *_parallelism_rows(summary),
         *_memory_rows(summary),
@@ -63,6 +68,13 @@ def table(summary: dict[str, Any], written: list[Path], target: str = "") -> str
     rows += [("written" if i == 0 else "", str(path)) for i, path in enumerate(written)]
     width = max(len(name) for name, _ in rows)
     return "\n".join(f"  {name:<{width}}  {text}" for name, text in rows)
+
+
+def _allreduce_rows(summary: dict[str, Any]) -> list[Row]:
+    if "allreduce" not in summary:
+        return []
+    text = "{algorithm}, in {wire_format}, over {transport}".format(**summary["allreduce"])
+    return [(summary["allreduce"]["collective"].replace("all", "all-").replace("_", "-"), text)]
 
 
 def _loss_rows(summary: dict[str, Any]) -> list[Row]:
@@ -238,6 +250,52 @@ def _mesh_suffix(mesh: dict[str, int]) -> str:
 
 def _only_dp(mesh: dict[str, int]) -> bool:
     return mesh["tp"] == mesh["pp"] == 1
+
+
+@advisory()
+def allreduce(replica: Replica) -> dict[str, str] | None:
+    """Return how the largest bucket of gradients has traveled; None if the ranks sum none."""
+    from hpcai.comm import route  # here, since only rank 0 needs it
+
+    settings = replica.settings
+    dp = replica.mesh.dp
+    if dp.size == 1 or not settings.is_sync or settings.robust:
+        return None
+    on_gpu = namespace(replica.params) is not np
+    kind = "reduce_scatter" if settings.zero else "allreduce"
+    algorithm = "auto" if settings.zero else settings.allreduce_algorithm
+    length = max(unit.stop - unit.start for unit in get_state(replica.state, Sharded).setup.units)
+    dtype = replica.buffers.stored.dtype
+    wire_format = ""
+    if settings.compress == "reproducible":
+        length, dtype = replica.buffers.grads.size, np.dtype(np.int64)
+    elif reducer := _largest_compressed(replica):
+        # Its record of the last step knows of the warm-up, and of buckets too short to compress.
+        calls = reducer.cost.reductions
+        if wired := [call for call in calls if hasattr(call, "form")]:
+            found = route.of_compressed(dp.dispatch, wired[0], algorithm == "nccl", on_gpu)
+            return {"collective": wired[0].kind, "wire_format": wired[0].form, **found._asdict()}
+        if reducer.steps > reducer.warmup and reducer.parts[0].size >= reducer.smallest:
+            wire_format = reducer.parts[0].reducer.name
+        if not calls:  # a codec's payloads cannot be summed on their way
+            kinds = " and ".join(dict.fromkeys(call.kind for call in reducer.cost.calls))
+            transport = "shared memory" if dp.shares_memory else "messages"
+            found = route.Route(kinds, dp.dispatch.device.paths if on_gpu else transport)
+            return {"collective": "allreduce", "wire_format": wire_format, **found._asdict()}
+        kind, length, dtype, _, algorithm, _ = max(calls, key=lambda call: call.length)
+    x = np.broadcast_to(np.empty((), dtype), length)
+    found = route.of_exact(dp.dispatch, kind, x, algorithm, on_gpu)
+    return {"collective": kind, "wire_format": wire_format or dtype.name, **found._asdict()}
+
+
+def _largest_compressed(replica: Replica) -> Any:
+    """Return the reducer of the largest bucket; None without compression."""
+    if replica.settings.compress == "none" and not replica.settings.compress_layers:
+        return None
+    from hpcai.strategies.wrappers import compressed
+
+    state = find_state(replica.state, compressed.CompressionState)
+    return state and max(state.reducers, key=lambda reducer: reducer.parts[-1].where.stop)
 
 
 def compression(replica: Replica) -> dict[str, Any]:

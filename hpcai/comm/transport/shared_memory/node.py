@@ -260,6 +260,11 @@ class Node:
         self.native.longest_segment = chosen.longest_segment
         self.native.mpi_sizes = sum(set(chosen.mpi_sizes)) if self.allows_mpi else 0
 
+    def leaves_to_mpi(self, kind: str, x: Any) -> bool:
+        """Return whether tuning has given a sum of such a private array to MPI; see node.cpp."""
+        is_tuned = kind == "allreduce" and x.dtype.name in ("float32", "float64")
+        return is_tuned and bool(self.native.mpi_sizes >> (x.nbytes - 1).bit_length() & 1)
+
     @contextlib.contextmanager
     def trying(self, limits: staging.Limits, chosen: ways.Ways) -> Iterator[None]:
         """Within this context, use these limits and ways."""
