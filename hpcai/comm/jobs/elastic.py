@@ -6,23 +6,13 @@ ranks. rank_failure.py has the recovery itself.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.jobs import ending
 from hpcai.comm.jobs.state import this_job
 from hpcai.comm.transport.mpi import deadlines, library
 from hpcai.comm.transport.mpi.transport import MpiTransport
 from hpcai.comm.watchdog import ended_peers
-from hpcai.errors import (
-    HpcaiError,
-    LaunchError,
-    RankFailed,
-    RanksLost,
-)
-
-if TYPE_CHECKING:
-    pass
+from hpcai.errors import HpcaiError, LaunchError, RankFailed, RanksLost
 
 JOIN_TIMEOUT_S = 30.0
 """The timeout for new ranks to start, and again to join.

@@ -9,7 +9,6 @@ the others, which may be saving (rank_exit.py). docs/core/failures.md has the ta
 from __future__ import annotations
 
 import contextlib
-import enum
 import io
 import os
 import sys
@@ -18,31 +17,20 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import Any, Literal, NamedTuple, NoReturn
 
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.jobs.rank_exit import INTERRUPTED, RankExit, exit_after_finalize, is_early_end
 from hpcai.comm.jobs.state import this_job
-from hpcai.comm.launch import (
-    mismatch,
-)
+from hpcai.comm.launch import mismatch
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.transport.mpi import deadlines, library, ulfm
 from hpcai.comm.watchdog import ended_peers, guard, signal_log
 from hpcai.common import at_end
 from hpcai.common.output import flush, ignoring_write_errors
 from hpcai.common.text import one_line
-from hpcai.errors import (
-    HpcaiError,
-    Preempted,
-    RankFailed,
-    RanksLost,
-    StallError,
-)
+from hpcai.errors import HpcaiError, Preempted, RankFailed, RanksLost, StallError
 from hpcai.ops import native
-
-if TYPE_CHECKING:
-    pass
 
 ENDED = (
     "after this rank has told the others that its program ends, as in a function that atexit got "
@@ -52,43 +40,27 @@ ENDED = (
 """The reason for refusing calls after the program has ended."""
 
 
-class Role(enum.Enum):
-    """What this process was to hpcai when its hooks were installed."""
+Role = Literal["starting", "alone", "rank", "guest"]
+"""What this process was to hpcai when its hooks were installed.
 
-    STARTING = enum.auto()
-    """Its start has failed, so it cannot ask the other ranks."""
-    ALONE = enum.auto()
-    """The only rank of its job."""
-    RANK = enum.auto()
-    """One of several ranks of a job that `hpcai.init()` has started."""
-    GUEST = enum.auto()
-    """One of several ranks of a host program, which has called `hpcai.init(comm)`."""
+    starting  its start has failed, so it cannot ask the other ranks
+    alone     the only rank of its job
+    rank      one of several ranks of a job that `hpcai.init()` has started
+    guest     one of several ranks of a host program, which has called `hpcai.init(comm)`
+"""
 
+Prints = Literal["nothing", "one line", "report", "report if lowest"]
+"""What this rank prints of an error. A report has the rank before each line, and the traceback."""
 
-class Prints(enum.Enum):
-    """What this rank prints of an error."""
+Then = Literal["wait", "wait for same error", "end thread", "quit", "abort"]
+"""What this rank does afterwards.
 
-    NOTHING = enum.auto()
-    ONE_LINE = enum.auto()
-    IF_LOWEST = enum.auto()
-    """The report, unless a lower rank has failed too."""
-    REPORT = enum.auto()
-    """The message or the traceback, with the rank before each line."""
-
-
-class Then(enum.Enum):
-    """What this rank does afterwards."""
-
-    WAIT = enum.auto()
-    """Exit as Python does, and so wait for the other ranks."""
-    WAIT_FOR_SAME_ERROR = enum.auto()
-    """Check that all ranks have this error, and end with them."""
-    END_THREAD = enum.auto()
-    """End only this thread, and start the timeout for the program's end."""
-    QUIT = enum.auto()
-    """End the process at once."""
-    ABORT = enum.auto()
-    """End all ranks at once."""
+    wait                 exit as Python does, and so wait for the other ranks
+    wait for same error  check that all ranks have this error, and end with them
+    end thread           end only this thread, and start the timeout for the program's end
+    quit                 end the process at once
+    abort                end all ranks at once
+"""
 
 
 class Ending(NamedTuple):
@@ -110,23 +82,23 @@ def decide(
     """
     code = code_of_uncaught(error)
     is_ours = isinstance(error, HpcaiError)
-    if role is Role.STARTING and is_ours and not mismatch.takes_turn(launch()):
-        return Ending(Prints.NOTHING, code, Then.WAIT)
-    if role in (Role.STARTING, Role.ALONE):
+    if role == "starting" and is_ours and not mismatch.takes_turn(launch()):
+        return Ending("nothing", code, "wait")
+    if role in ("starting", "alone"):
         if on_thread:  # a thread has found a stalled GPU, on which the others would hang
             is_stall = isinstance(error, StallError)
-            return Ending(Prints.ONE_LINE, code, Then.QUIT) if is_stall else None
+            return Ending("one line", code, "quit") if is_stall else None
         is_interactive = hasattr(sys, "ps1") or sys.flags.interactive
-        return Ending(Prints.ONE_LINE, code, Then.WAIT) if is_ours and not is_interactive else None
+        return Ending("one line", code, "wait") if is_ours and not is_interactive else None
 
     # Only the main thread can wait: SystemExit on another thread does not end the program.
     can_wait = threading.current_thread() is threading.main_thread()
-    crash = Ending(Prints.REPORT, code, Then.ABORT)
+    crash = Ending("report", code, "abort")
     # A preempted run must not abort: runs on other ranks may still be writing their checkpoints.
     preempted = None
     if isinstance(error, Preempted) and error.run_size and can_wait:
-        preempted = Ending(_one_line_on(error.run_rank), code, Then.WAIT)
-    if role is Role.GUEST:
+        preempted = Ending(_one_line_on(error.run_rank), code, "wait")
+    if role == "guest":
         if on_thread and not is_ours:
             return None
         # The host's other ranks know nothing of a run on a part of them, and would not end.
@@ -134,18 +106,18 @@ def decide(
 
     is_early = this_job.rank_exit is not None and is_early_end(error)
     if is_early and on_thread:
-        return Ending(Prints.IF_LOWEST, _early_code(error), Then.END_THREAD)
+        return Ending("report if lowest", _early_code(error), "end thread")
     # Other programs of the job do not share this one's errors, so only an abort ends them.
     is_whole_job = not this_job.has_other_programs
     if is_whole_job and isinstance(error, HpcaiError) and error.everywhere and not is_own:
-        return Ending(_one_line_on(_world().rank), code, Then.WAIT_FOR_SAME_ERROR)
+        return Ending(_one_line_on(_world().rank), code, "wait for same error")
     if is_whole_job and preempted and not survives_failures():
         return preempted
     if is_early and can_wait:
-        return Ending(Prints.IF_LOWEST, _early_code(error), Then.WAIT)
+        return Ending("report if lowest", _early_code(error), "wait")
     if is_whole_job and can_wait and wraps_preemption(error):
         # srun would lose the code of an abort
-        return Ending(Prints.REPORT, this_job.failure_code, Then.WAIT)
+        return Ending("report", this_job.failure_code, "wait")
     return crash
 
 
@@ -157,7 +129,7 @@ def _is_of_all_ranks(error: Any) -> bool:
 
 def _one_line_on(rank: int) -> Prints:
     """Return what this rank prints of an error that all ranks have."""
-    return Prints.ONE_LINE if rank == 0 else Prints.NOTHING
+    return "one line" if rank == 0 else "nothing"
 
 
 @dataclass
@@ -199,9 +171,9 @@ class _Hooks:
         ending = decide(error, self.role, on_thread)
         if ending is None:
             return False
-        if self.role is Role.GUEST and not self._tell_host(error, trace):
+        if self.role == "guest" and not self._tell_host(error, trace):
             return True
-        if ending.then is Then.WAIT_FOR_SAME_ERROR:
+        if ending.then == "wait for same error":
             with contextlib.suppress(HpcaiError):  # raised if not all ranks have it after all
                 _end_together(error, ending)
             ending = decide(error, self.role, on_thread, is_own=True)
@@ -225,25 +197,25 @@ class _Hooks:
         return is_rank
 
     def _print(self, error: BaseException, trace: Any, prints: Prints) -> None:
-        if prints is Prints.ONE_LINE:
+        if prints == "one line":
             _print_error(error)
-        elif prints is Prints.IF_LOWEST:
+        elif prints == "report if lowest":
             assert this_job.rank_exit is not None
             fail(this_job.rank_exit, error)
-        elif prints is Prints.REPORT and self.role is Role.GUEST:
+        elif prints == "report" and self.role == "guest":
             report(error, trace, self.guest_rank, f"rank {library.load().COMM_WORLD.rank}")
-        elif prints is Prints.REPORT:
+        elif prints == "report":
             report(error, trace, _world().rank, _label(_world().rank))
 
     def _end(self, ending: Ending) -> None:
-        if ending.then is Then.WAIT:
+        if ending.then == "wait":
             raise SystemExit(ending.code)  # Python honors it in an excepthook; `leave` then waits
-        if ending.then is Then.END_THREAD:
+        if ending.then == "end thread":
             assert this_job.rank_exit is not None
             this_job.rank_exit.exit_with(ending.code)
-        elif ending.then is Then.QUIT:
+        elif ending.then == "quit":
             deadlines.quit(ending.code)
-        elif self.role is Role.GUEST:
+        elif self.role == "guest":
             _abort_among_others(ending.code)
         else:
             self.is_aborting = True
@@ -260,8 +232,8 @@ class _Hooks:
             wait_for_others()
         except HpcaiError as error:
             if not (survives_failures() and isinstance(error, RankFailed)):  # others may recover
-                self._print(error, None, Prints.REPORT)
-                self._end(Ending(Prints.REPORT, exit_code(error), Then.ABORT))
+                self._print(error, None, "report")
+                self._end(Ending("report", exit_code(error), "abort"))
 
 
 def _end_together(error: BaseException, ending: Ending) -> NoReturn:
@@ -272,7 +244,7 @@ def _end_together(error: BaseException, ending: Ending) -> NoReturn:
     if not survives_failures():
         # otherwise `end` asks all ranks, as it does on ranks that joined later
         _world().leave()
-    if ending.prints is Prints.ONE_LINE:
+    if ending.prints == "one line":
         _print_error(error)
     if this_job.rank_exit is not None:
         this_job.rank_exit.limit()
@@ -286,7 +258,7 @@ def reporting_failed_start(kind: type[HpcaiError]) -> Iterator[None]:
         yield
     except kind:
         if sys.excepthook is sys.__excepthook__:
-            sys.excepthook = _Hooks(Role.STARTING).on_error
+            sys.excepthook = _Hooks("starting").on_error
         raise
 
 
@@ -295,7 +267,7 @@ def install_hooks(world: Communicator) -> None:
     is_alone = world.size == 1 and not this_job.has_other_programs
     if is_alone and this_job.aborts:  # a guest's hooks know of more ranks
         return
-    hooks = _Hooks(Role.ALONE if is_alone else Role.RANK)
+    hooks = _Hooks("alone" if is_alone else "rank")
     sys.excepthook = hooks.on_error
     threading.excepthook = hooks.on_thread_error
     if not is_alone:
@@ -313,7 +285,7 @@ def _remove_hooks() -> None:
 
 def install_guest_hooks(rank: int) -> None:
     """Abort the job on an uncaught error, but leave the host its own hooks and threads."""
-    hooks = _Hooks(Role.GUEST, rank, sys.excepthook, threading.excepthook)
+    hooks = _Hooks("guest", rank, sys.excepthook, threading.excepthook)
     sys.excepthook = hooks.on_error
     threading.excepthook = hooks.on_thread_error
     this_job.aborts = True

@@ -13,24 +13,15 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.jobs import ending, start
 from hpcai.comm.jobs.state import guest_families, this_job
-from hpcai.comm.launch import (
-    identity,
-    without_mpi,
-)
+from hpcai.comm.launch import identity, without_mpi
 from hpcai.comm.launch.launcher import Launch, launch
 from hpcai.comm.transport.mpi import handles
-from hpcai.errors import (
-    RanksLost,
-    UsageError,
-)
-
-if TYPE_CHECKING:
-    pass
+from hpcai.errors import RanksLost, UsageError
 
 _starting = threading.RLock()
 

@@ -16,21 +16,13 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.jobs import arrival, ase_warning, ending
 from hpcai.comm.jobs.rank_exit import RankExit
 from hpcai.comm.jobs.state import this_job
-from hpcai.comm.launch import (
-    host,
-    launcher,
-    placement,
-    visible_gpus,
-)
+from hpcai.comm.launch import host, launcher, placement, visible_gpus
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.transport.mpi import deadlines, library, ulfm
 from hpcai.comm.transport.mpi.transport import first_transport
 from hpcai.comm.watchdog import ended_peers, foreign_waits, timeouts
 from hpcai.common import environment, log
-from hpcai.errors import (
-    HpcaiError,
-    RanksLost,
-)
+from hpcai.errors import HpcaiError, RanksLost
 from hpcai.ops import pools
 
 if TYPE_CHECKING:

@@ -126,15 +126,6 @@ class CallGuard:
         # A reference would keep the error's frames and their arrays alive.
         self._collective_error_id = id(error)
 
-    @contextlib.contextmanager
-    def of_program(self) -> Iterator[None]:
-        """Within a call, run user code, whose errors are assumed to occur on all ranks."""
-        try:
-            yield
-        except Exception as error:
-            self.mark_collective_error(error)
-            raise
-
     def failed(self, error: BaseException) -> None:
         """Record the running call's error, and close the guard unless all ranks agree on the error.
 

@@ -189,6 +189,7 @@ def _build(copy: Path, build: Path, check: bool = False) -> bool:
     if not build.exists():
         configure = [
             "cmake",
+            "-DHPCAI_CUDA=OFF",
             "-S",
             str(copy),
             "-B",
