@@ -35,6 +35,8 @@ FUNCTIONS = {
 names as attributes, so that `top_k.top_k(0.01)` works beside `top_k(0.01)`.
 """
 
+_ABSENT = object()
+
 _INNER_FRAMES = ("hpcai", "importlib", "_frozen_importlib")
 
 
@@ -235,8 +237,12 @@ class _MovedModule(_PackageOfFunctions):
     """A module at its old path. It reads and sets attributes in today's module."""
 
     def __getattr__(self, name: str) -> Any:
-        if name == "__all__" and not _is_short_path(self.__name__):  # for `from module import *`
-            return [name for name in dir(self) if not name.startswith("_")]
+        if name == "__all__":  # for `from module import *`
+            offered = [name for name in dir(self) if not name.startswith("_")]
+            is_public = _is_short_path(self.__name__)
+            return (
+                getattr(sys.modules[MOVED[self.__name__]], name, offered) if is_public else offered
+            )
         return old_attribute(self.__name__, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -250,7 +256,8 @@ class _MovedModule(_PackageOfFunctions):
             home, new = locate(self.__name__, name)
             module = importlib.import_module(home)
             replaced = self.__dict__.setdefault("__replaced__", {})
-            replaced.setdefault(name, getattr(module, new, None))
+            # a stack, since patches may be nested
+            replaced.setdefault(name, []).append(getattr(module, new, _ABSENT))
             setattr(module, new, value)
 
     def __delattr__(self, name: str) -> None:
@@ -258,13 +265,19 @@ class _MovedModule(_PackageOfFunctions):
 
         mock.patch and pytest undo a patch by this call.
         """
-        if name not in self.__dict__.get("__replaced__", ()):
+        earlier = self.__dict__.get("__replaced__", {}).get(name)
+        if not earlier:
             return super().__delattr__(name)
         home, new = locate(self.__name__, name)
-        return setattr(importlib.import_module(home), new, self.__dict__["__replaced__"].pop(name))
+        if (value := earlier.pop()) is _ABSENT:
+            return delattr(importlib.import_module(home), new)
+        return setattr(importlib.import_module(home), new, value)
 
     def __dir__(self) -> list[str]:
         names = {*dir(importlib.import_module(MOVED[self.__name__])), *renamed(self.__name__)}
+        if _is_short_path(self.__name__):  # help() would read each old module, which warns
+            old_modules = MOVED.keys() - FUNCTIONS
+            names = {name for name in names if f"{self.__name__}.{name}" not in old_modules}
         return sorted(name for name in names if locate(self.__name__, name)[1] != REMOVED)
 
 

@@ -80,6 +80,17 @@ from hpcai.shrink import smaller
 from hpcai.report.__main__ import main
 assert Registry is hpcai.registry.Registry is hpcai.tools.registry.folder.Registry
 assert callable(smaller) and callable(ppo) and hpcai.registry.__doc__
+from hpcai.generate import *
+assert GenerateOptions
+import pydoc
+assert "ppo" in pydoc.render_doc(hpcai.rl)
+from unittest.mock import patch
+attest = hpcai.registry.attest
+with patch("hpcai.registry.attest", 1), patch("hpcai.registry.new", 2, create=True):
+    with patch("hpcai.registry.attest", 3):
+        assert hpcai.tools.registry.attest == 3
+    assert hpcai.registry.attest == 1
+assert hpcai.registry.attest is attest and not hasattr(hpcai.registry, "new")
 """
     done = python(program, "-Werror::DeprecationWarning")
     assert (done.returncode, done.stderr) == (0, "")

@@ -121,10 +121,15 @@ def _begin(training: Training) -> None:
     settings = training.settings
     training.allocate()
     steps_are_left = job.step < training.total_steps
-    if job.comm.on_root(lambda: resume.is_outdated(settings, training.saver.store, job.step)):
+    store = training.saver.store
+    if not steps_are_left and job.comm.on_root(settings.origins.is_branch):
+        # No step will give this folder a model. Checkpoints that it has may be another run's.
+        if job.comm.on_root(lambda: bool(store.names())):
+            training.model_path = job.comm.on_root(lambda: settings.origins.resumed_path)
+        else:
+            job.saved_step = -1
+    elif job.comm.on_root(lambda: resume.is_outdated(settings, store, job.step)):
         job.saved_step = -1  # so that this step is saved again
-    elif not steps_are_left and job.comm.on_root(settings.origins.is_branch):
-        job.saved_step = -1  # no step will give this run's folder a model
     if steps_are_left:
         job.prepare_checkpoints(training.checkpoints_to_fit())
     job.comm.on_root(lambda: training.reporter.open(resume.changed(settings, job.step)))

@@ -8,6 +8,7 @@ import pytest
 import hpcai
 from hpcai import nn
 from hpcai.errors import DataError, UsageError
+from hpcai.train.builders import user_objects
 from hpcai.train.options import parser
 from tests.support.nodes import on_nodes
 
@@ -67,16 +68,38 @@ def test_a_slip_in_a_layers_gradients_is_named_before_training(capsys, gradients
     assert before_training.count("layer 'gain'") == bool(warning)
 
 
+def test_gradients_that_may_keep_state_get_no_trial_call():
+    calls = []
+    count = 0
+
+    def appends(params, grads, cache, dy):
+        calls.append(dy)
+
+    def counts(params, grads, cache, dy):
+        nonlocal count
+        count += 1
+
+    def draws(params, grads, cache, dy):
+        grads["g"][...] = np.random.normal(size=4)  # noqa: NPY002
+
+    def remembers(params, grads, cache, dy, seen=[]):  # noqa: B006
+        seen.append(dy)
+
+    assert not any(map(user_objects._keeps_no_state, (appends, counts, draws, remembers, print)))
+    assert user_objects._keeps_no_state(lambda params, grads, cache, dy: np.sum(dy) * count)
+
+
 @pytest.mark.parametrize("had_other_run", [False, True])
 def test_the_resume_of_another_runs_last_checkpoint_has_its_model(had_other_run):
     options = {"hidden": (8,), "steps": 4}
     first = hpcai.fit("mlp", "digits", run_dir="a", **options)
-    if had_other_run:
-        hpcai.fit("mlp", "digits", run_dir="b", seed=1, **options)
+    in_folder = first.parameters
+    if had_other_run:  # whose checkpoints must stay
+        in_folder = hpcai.fit("mlp", "digits", run_dir="b", seed=1, **options).parameters
     for _ in range(2):
         resumed = hpcai.fit("mlp", "digits", run_dir="b", resume=first.checkpoint, **options)
         np.testing.assert_equal(resumed.parameters, first.parameters)
-        np.testing.assert_equal(hpcai.load("b").parameters, first.parameters)
+        np.testing.assert_equal(hpcai.load("b").parameters, in_folder)
 
 
 @pytest.mark.parametrize(
@@ -91,6 +114,9 @@ def test_the_resume_of_another_runs_last_checkpoint_has_its_model(had_other_run)
         ("ab", {"compress": "int8", "zero": 3}, "reduce_scatter compressed_exchange int8"),
         ("ab", {"compress": "fp8", "compress_warmup_steps": 5}, "allreduce hierarchical float32"),
         ("ab", {"compress": "topk:0.1"}, "allreduce allgather topk"),
+        ("aabb", {"compress": "topk:0.1"}, "allreduce allgather topk"),
+        ("aa", {"compress": "fp8", "compress_layers": "linear2.*=none"}, "allreduce node float32"),
+        ("aa", {"compress": "topk:0.1", "compress_layers": "linear1.*=fp8"}, "allreduce allgather"),
         ("ab", {"compress": "int8sum", "allreduce_algorithm": "ring"}, "allreduce ring int8sum"),
         ("ab", {"compress": "reproducible"}, "allreduce hierarchical int64"),
     ],

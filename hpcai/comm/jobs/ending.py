@@ -162,7 +162,7 @@ class _Hooks:
 
     def on_thread_error(self, args: threading.ExceptHookArgs) -> None:
         """End this rank after an uncaught error of a thread."""
-        error = args.exc_value or args.exc_type()
+        error = args.exc_type() if args.exc_value is None else args.exc_value
         if not self._handle(error, args.exc_traceback, on_thread=True):
             (self.thread_hook or threading.__excepthook__)(args)
 

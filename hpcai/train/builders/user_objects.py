@@ -8,9 +8,11 @@ function that can be found by its name.
 from __future__ import annotations
 
 import contextlib
+import dis
 import functools
 import importlib
 import importlib.util
+import inspect
 import math
 import os
 import re
@@ -162,6 +164,8 @@ def _warn_of_gradients(name: str, layer: Layer, params: Params, cache: Cache, y:
             "Pass gradients= to nn.Layer."
         )
         return
+    if not _keeps_no_state(layer.gradients):  # a trial would change its later results
+        return
     xp = namespace(y)
     grads = {key: xp.full(array.shape, UNWRITTEN, np.float32) for key, array in params.items()}
     with np.errstate(all="ignore"):
@@ -173,6 +177,24 @@ def _warn_of_gradients(name: str, layer: Layer, params: Params, cache: Cache, y:
                 "an earlier step's values. A gradient that it returns is ignored, and += adds to "
                 f"those values, so the model will train wrongly. Write grads[{key!r}][...] = ..."
             )
+
+
+def _keeps_no_state(function: Any) -> bool:
+    """Return whether a function certainly works only on its arguments, numbers and array modules."""
+    if not inspect.isfunction(function):
+        return False
+    code = function.__code__
+    variables = inspect.getclosurevars(function)
+    used = [*variables.nonlocals.values(), *variables.globals.values()]
+    used += [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+    are_constants = all(
+        isinstance(value, (int, float, str))
+        or (inspect.ismodule(value) and value.__name__ in ("numpy", "cupy", "math"))
+        for value in used
+    )
+    assigns = any(step.opname in ("STORE_GLOBAL", "STORE_DEREF") for step in dis.Bytecode(code))
+    has_inner_code = any(map(inspect.iscode, code.co_consts))  # whose variables were not examined
+    return are_constants and not (assigns or has_inner_code or "random" in code.co_names)
 
 
 def _require_additive_loss(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -254,48 +255,64 @@ def _only_dp(mesh: dict[str, int]) -> bool:
 
 @advisory()
 def allreduce(replica: Replica) -> dict[str, str] | None:
-    """Return how the largest bucket of gradients has traveled; None if the ranks sum none."""
+    """Return how the largest bucket of gradients traveled in the last step.
+
+    None if the ranks sum no gradients.
+    """
+    settings = replica.settings
+    if replica.mesh.dp.size == 1 or not settings.is_sync or settings.robust:
+        return None
+    algorithm = settings.allreduce_algorithm
+    if settings.compress == "reproducible":
+        return _exact(replica, "allreduce", replica.buffers.grads.size, np.int64, algorithm)
+    if settings.compress != "none" or settings.compress_layers:
+        from hpcai.strategies.wrappers import compressed
+
+        if state := find_state(replica.state, compressed.CompressionState):
+            return _compressed(replica, state.reducers)
+    length = max(unit.stop - unit.start for unit in get_state(replica.state, Sharded).setup.units)
+    kind = "reduce_scatter" if settings.zero else "allreduce"
+    return _exact(replica, kind, length, replica.buffers.stored.dtype, algorithm)
+
+
+def _exact(replica: Replica, kind: str, length: int, dtype: Any, algorithm: str) -> dict[str, str]:
     from hpcai.comm import route  # here, since only rank 0 needs it
 
-    settings = replica.settings
-    dp = replica.mesh.dp
-    if dp.size == 1 or not settings.is_sync or settings.robust:
-        return None
-    on_gpu = namespace(replica.params) is not np
-    kind = "reduce_scatter" if settings.zero else "allreduce"
-    algorithm = "auto" if settings.zero else settings.allreduce_algorithm
-    length = max(unit.stop - unit.start for unit in get_state(replica.state, Sharded).setup.units)
-    dtype = replica.buffers.stored.dtype
-    wire_format = ""
-    if settings.compress == "reproducible":
-        length, dtype = replica.buffers.grads.size, np.dtype(np.int64)
-    elif reducer := _largest_compressed(replica):
-        # Its record of the last step knows of the warm-up, and of buckets too short to compress.
-        calls = reducer.cost.reductions
-        if wired := [call for call in calls if hasattr(call, "form")]:
-            found = route.of_compressed(dp.dispatch, wired[0], algorithm == "nccl", on_gpu)
-            return {"collective": wired[0].kind, "wire_format": wired[0].form, **found._asdict()}
-        if reducer.steps > reducer.warmup and reducer.parts[0].size >= reducer.smallest:
-            wire_format = reducer.parts[0].reducer.name
-        if not calls:  # a codec's payloads cannot be summed on their way
-            kinds = " and ".join(dict.fromkeys(call.kind for call in reducer.cost.calls))
-            transport = "shared memory" if dp.shares_memory else "messages"
-            found = route.Route(kinds, dp.dispatch.device.paths if on_gpu else transport)
-            return {"collective": "allreduce", "wire_format": wire_format, **found._asdict()}
-        kind, length, dtype, _, algorithm, _ = max(calls, key=lambda call: call.length)
     x = np.broadcast_to(np.empty((), dtype), length)
-    found = route.of_exact(dp.dispatch, kind, x, algorithm, on_gpu)
-    return {"collective": kind, "wire_format": wire_format or dtype.name, **found._asdict()}
+    named = algorithm if kind == "allreduce" else "auto"
+    on_gpu = namespace(replica.params) is not np
+    found = route.of_exact(replica.mesh.dp.dispatch, kind, x, named, on_gpu)
+    return {"collective": kind, "wire_format": x.dtype.name, **found._asdict()}
 
 
-def _largest_compressed(replica: Replica) -> Any:
-    """Return the reducer of the largest bucket; None without compression."""
-    if replica.settings.compress == "none" and not replica.settings.compress_layers:
-        return None
-    from hpcai.strategies.wrappers import compressed
+def _compressed(replica: Replica, reducers: Sequence[Any]) -> dict[str, str]:
+    """As `allreduce`. With --compress-layers it describes the largest part that has one codec."""
+    from hpcai.comm import route
 
-    state = find_state(replica.state, compressed.CompressionState)
-    return state and max(state.reducers, key=lambda reducer: reducer.parts[-1].where.stop)
+    dp = replica.mesh.dp
+    algorithm = replica.settings.allreduce_algorithm
+    on_gpu = namespace(replica.params) is not np
+    parts = [(reducer, part) for reducer in reducers for part in reducer.parts]
+    reducer, part = max(parts, key=lambda pair: pair[1].size)
+    codec = part.reducer.name
+    if codec == "none" or part.size < reducer.smallest or reducer.steps <= reducer.warmup:
+        kind = "reduce_scatter" if reducer.scatters else "allreduce"
+        return _exact(replica, kind, part.size, np.float32, algorithm)
+    if part.call is not None:
+        found = route.of_compressed(dp.dispatch, part.call, algorithm == "nccl", on_gpu)
+        return {"collective": part.call.kind, "wire_format": part.call.form, **found._asdict()}
+    # A codec object makes its own calls, which its bucket has recorded.
+    calls = [call for call in reducer.cost.calls if call.level != "node"]
+    kinds = [call.kind for call in calls if call.kind in COPYING_KINDS]
+    kinds = kinds or [f"{call.kind} along each rail" for call in calls if call.level == "rail"]
+    if kinds:
+        transport = "shared memory" if dp.shares_memory else "messages"
+        transport = dp.dispatch.device.paths if on_gpu else transport
+        found = route.Route(" and ".join(dict.fromkeys(kinds)), transport)
+        return {"collective": "allreduce", "wire_format": codec, **found._asdict()}
+    sums = [call for call in reducer.cost.reductions if hasattr(call, "length")]
+    kind, length, dtype, *_ = max(sums, key=lambda call: call.length)
+    return _exact(replica, kind, length, dtype, algorithm) | {"wire_format": codec}
 
 
 def compression(replica: Replica) -> dict[str, Any]:

@@ -578,11 +578,21 @@ def test_guests_prepare_their_process_once_and_hook_it_only_among_other_ranks(st
     start.launcher.adopt_world.assert_called_with(1, 2)
 
 
+class EmptyError(Exception):
+    """An error that is false, and cannot be made without arguments."""
+
+    def __init__(self, errors):
+        self.errors = errors
+
+    def __len__(self):
+        return len(self.errors)
+
+
 def test_a_guest_calls_the_hosts_hooks_and_aborts_while_mpi_runs(start_guest, hooks, capsys):
     sys.excepthook = host_hook = Mock(side_effect=OSError)
     threading.excepthook = thread_hook = Mock()
     start_guest(2)
-    threading.excepthook(threading.ExceptHookArgs([*raised(KeyError()), None]))
+    threading.excepthook(threading.ExceptHookArgs([*raised(EmptyError([])), None]))
     with pytest.raises(Ended):
         threading.excepthook(threading.ExceptHookArgs([*raised(preempted(0, 1)), None]))
     hooks.finalized = True
