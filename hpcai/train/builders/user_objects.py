@@ -180,7 +180,7 @@ def _warn_of_gradients(name: str, layer: Layer, params: Params, cache: Cache, y:
 
 
 def _keeps_no_state(function: Any) -> bool:
-    """Return whether a function certainly works only on its arguments, numbers and array modules."""
+    """Return whether a function surely uses only its arguments, numbers and array modules."""
     if not inspect.isfunction(function):
         return False
     code = function.__code__
