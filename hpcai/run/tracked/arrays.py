@@ -216,6 +216,7 @@ def _tensor_of(values: Array) -> Any:
     """
     torch = sys.modules["torch"]
     copy = np.array(values, order="C")
+    # `isbuiltin` is 1 for numpy's own dtypes, and 2 for those that ml_dtypes adds.
     if values.dtype.isbuiltin == 1:
         return torch.from_numpy(copy)
     # PyTorch does not take dtypes such as bf16 from numpy, so they pass as integers.
@@ -231,6 +232,7 @@ def _torch_write(x: Any, values: Array) -> bool:
     is_expanded = any(
         stride == 0 and length > 1 for stride, length in zip(x.stride(), x.shape, strict=True)
     )
+    # An empty tensor may have strides of 0 too, but has no elements that could overlap.
     if (is_expanded and x.numel()) or x.is_inference():
         return False
     # Autograd forbids writing into a leaf that requires a gradient, but not into a detached alias.
@@ -247,6 +249,7 @@ def _torch_make(values: Array, traits: Sequence[str], like: Any) -> Any:
     gpu = number_in(traits, GPU)
     if like is not None:
         tensor = tensor.to(like.device)
+    # Not by "is_cuda": the present ranks may have no GPU, or other ones. gpus.py decides that.
     elif gpu is not None and gpu >= 0:
         tensor = tensor.cuda(gpu)
     return tensor.requires_grad_("requires_grad" in traits)

@@ -74,6 +74,7 @@ def sharded(value: Any, axis: int = 0) -> Declared:
     Raises: UsageError.
     """
     require(axis=(axis, integer(-MAX_DIMS, MAX_DIMS - 1)))
+    # A checkpoint stores the axis as JSON, which takes no integer of numpy.
     return Declared(value, Declaration("sharded", axis=int(axis)))
 
 

@@ -120,6 +120,7 @@ def _own_chunks(
     for group in alike.values():
         number, shards, _ = next(iter(group.values()))
         has_replicas = shards < ranks.size
+        # Without replicas there is nothing to compare, so the shard is not hashed.
         digests = [checksum(arrays.as_bytes(local[path])) for path in group if has_replicas]
         # `own_rows` assumes the cuts of torch.chunk, but a program can build shards of other sizes.
         fits = all(local[path].size == _length(rows.elements) for path, rows in group.items())
@@ -160,6 +161,8 @@ def most_like(path: str, shape: tuple[int, ...], tensors: Mapping[str, Any]) -> 
     for which a restarted program has nothing at the same path.
     """
     fitting = [other for other, tensor in tensors.items() if tensor.shape == shape]
+    # The last key is the parameter's name, which a copy of a state dict keeps. Parameters of one
+    # shape may be placed differently.
     key = bare_path(path).rpartition("[")[2]
     named = [other for other in fitting if bare_path(other).endswith(f"[{key}")]
     return tensors[(named or fitting)[0]] if fitting else None
@@ -179,6 +182,7 @@ def placed(saved: StateNode, name: str, likes: Mapping[str, Any], source: SavedS
     def place(path: str, stored: Any) -> Any:
         was_distributed = isinstance(stored, ArrayAddress)
         path = bare_path(path)
+        # Without its last key, the path of an optimizer's moment is that of the parameter.
         like: Any = likes.get(path, likes.get(path.rpartition("[")[0]))
         if was_distributed and arrays.is_dtensor(like) and tuple(stored.shape) == like.shape:
             rows = own_rows(like)
@@ -187,13 +191,15 @@ def placed(saved: StateNode, name: str, likes: Mapping[str, Any], source: SavedS
             if rows is not None and rows.shards == source.present_ranks:
                 return _from_rows(source.elements(stored, rows.elements), like)
         values = source.whole(stored) if was_distributed else stored
-        # A plain scalar in a parameter's state, such as Adam's step count, stays plain.
+        # A plain scalar in a parameter's state, such as Adam's step count, stays plain. Other
+        # plain arrays are distributed, since the checkpoint may be that of a plain model.
         if not arrays.is_dtensor(like) or not (was_distributed or values.ndim or path in likes):
             return values
         library = sys.modules["torch.distributed.tensor"]
         whole = arrays.LIBRARIES["torch"].make(values, (), like)
         replica = library.DTensor.from_local(whole, like.device_mesh)
-        if values.shape != like.shape:  # as Adafactor's moments
+        # The template's placements may not fit another shape, as that of Adafactor's moments.
+        if values.shape != like.shape:
             return replica
         # The shard may be a view, which would keep the full tensor in memory.
         return replica.redistribute(placements=like.placements).clone()

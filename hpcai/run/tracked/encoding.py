@@ -89,7 +89,8 @@ def decode(encoded: list[Any], content_at: Callable[[ArrayAddress], Any]) -> Sta
     """Return the tree of `encode`, with content_at(address) for each array.
 
     Libraries, dtypes and kinds are checked here, so that a checkpoint of a newer version is refused
-    before anything is restored.
+    before anything is restored. The caller gives `content_at`, since only the caller knows where
+    the bytes of each area are.
 
     Raises: ValueError, TypeError or LookupError.
     """
@@ -132,7 +133,8 @@ def _encode_plain(value: Any) -> Any:
     """Return a plain value as JSON data, with a tag for each type that JSON lacks.
 
     Types must come back exactly: a tuple that returned as a list could be no dict key, and a numpy
-    scalar that returned as a float would round differently.
+    scalar that returned as a float would round differently. A tag's value is the list of
+    arguments for its function in _DECODERS.
     """
     # First, since some of numpy's scalars are also instances of float, complex or bytes.
     if isinstance(value, np.generic):

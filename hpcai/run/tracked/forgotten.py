@@ -70,7 +70,8 @@ class ForgottenState:
                 self._advice[name] = TRACK_IT
             elif _is_one_of(value, *_LOADERS) and not has_data:
                 self._advice[name] = LOOP_OVER_IT
-                has_data = True
+                has_data = True  # one warning about the data is enough
+            # Counters and sums begin at 0. `_` is a value that the program means to discard.
             elif type(value) in (int, float) and value == 0 and name != "_":
                 self._zeros.append(name)
             elif id(value) not in kept_ids and (generators.type_of(value) or is_iterator):
@@ -81,6 +82,7 @@ class ForgottenState:
         variables = variables_of(self._caller)
         for name in self._zeros:
             value = variables.get(name)
+            # A number has no identity that `kept` could show, so it is matched by its name.
             if name not in tracked and type(value) in (int, float) and value:
                 self._advice[name] = KEEP_IN_DICT + ", or count with run.step"
         return self.warnings_of_streams()
@@ -118,6 +120,7 @@ class ForgottenObjects:
         return [
             _LOST_STATE_WARNING.format(name=name, advice=TRACK_IT)
             for name, digest in self._digests.items()
+            # A variable that has since been deleted or tracked needs no warning.
             if present.get(name, digest) != digest and name not in tracked
         ]
 
@@ -169,6 +172,7 @@ class CarriedNumbers:
         return [
             _LOST_STATE_WARNING.format(name=name, advice=KEEP_IN_DICT)
             for name, value in self._numbers.items()
+            # By identity, since the variable may hold an array by now, whose `!=` gives no bool.
             if variables.get(name, value) is not value and name not in tracked
         ]
 
@@ -178,6 +182,8 @@ def _numbers_read_first(caller: FrameType) -> dict[str, Any]:
     """Return the numbers whose first use in the bytecode after the present call is a read."""
     first_use: dict[Any, str] = {}
     for one in dis.get_instructions(caller.f_code):
+        # The loop's body follows the present call. The four words select the instructions that
+        # access a variable, and not an attribute or a constant.
         if one.offset > caller.f_lasti and re.search("FAST|NAME|GLOBAL|DEREF", one.opname):
             # Python 3.13 fuses two accesses into one instruction, such as STORE_FAST_LOAD_FAST.
             names = one.argval if isinstance(one.argval, tuple) else [one.argval]
@@ -238,7 +244,10 @@ def _identity(value: Any) -> int:
 
 
 def has_loader(kept: Iterable[Any]) -> bool:
-    """Return whether one of these objects is a loader."""
+    """Return whether one of these objects is a loader.
+
+    A tracked loader saves the position in the data: see `has_data` of ForgottenState.
+    """
     return any(_is_one_of(value, *_LOADERS) for value in kept)
 
 
@@ -258,6 +267,7 @@ def zips(caller: FrameType) -> bool:
     A program that skips finished batches by zip or islice may get another shuffle after a resume.
     """
     code = caller.f_code
+    # `zip` has many other uses, so it counts only on the loop's own line.
     return "islice" in code.co_names or "zip(" in linecache.getline(
         code.co_filename, caller.f_lineno
     )
@@ -284,6 +294,7 @@ def discards_result(caller: FrameType) -> bool:
 
 
 def _optimizer_of(scheduler: Any) -> int:
+    """Return the id of a scheduler's optimizer, so that comparing calls none of its methods."""
     return id(getattr(scheduler, "optimizer", None))
 
 

@@ -101,6 +101,7 @@ def global_ones(on_gpu: bool = False) -> dict[str, Any]:
     """Return the generators behind the functions of `random`, numpy and, if imported, PyTorch.
 
     They are returned as objects, some by private names, so that GENERATORS serves them too.
+    Those of GPUs come only with `on_gpu`, since their names depend on the rank's device numbers.
     """
     found = {"random": vars(random)["_inst"], "numpy": np.random.mtrand._rand}
     if torch := sys.modules.get("torch"):

@@ -92,6 +92,8 @@ class RankGpus:
             return []
         own = list(self.own)
         offsets = self.saved_offsets or [0]
+        # Offsets count from the current GPU. But a tracked array shows where slot 0 really is, even
+        # without `set_device`, so the other slots keep their distance from that GPU.
         origin = own[0] - offsets[0] if own else current
         others = [(origin + offset) % count for offset in (*offsets[len(own) :], *range(count))]
         return list(dict.fromkeys([*own, *sorted(also_used, key=others.index), *others]))
@@ -99,6 +101,7 @@ class RankGpus:
     def with_slots(self, tree: StateNode, name: str) -> StateNode:
         """Return a program's tree for saving, with the slot of each array on a GPU as a trait."""
         self.note({name: tree})
+        # Slot 0 needs no trait (see SLOT).
         slots = {gpu: f"{SLOT}{slot}" for slot, gpu in enumerate(self.own) if slot}
         return with_traits(tree, name, lambda _, node: slots.get(_gpu_of(node), ""))
 
@@ -127,8 +130,10 @@ class RankGpus:
 
         def device_of(path: str, node: StateNode) -> str:
             was_on_gpu = "is_cuda" in node.traits or node.library_name == "cupy"
+            # Only arrays have traits. The program may have None at this path, as a placeholder.
             if not was_on_gpu or (path in present and present[path].traits):
                 return ""
+            # Without its last key, the path of an optimizer's moment is that of the parameter.
             if (parameter := parameters.get(path.rpartition("[")[0])) is not None:
                 return f"{arrays.GPU}{parameter.get_device()}"
             if not (order := slots_of(node.library_name)):

@@ -43,6 +43,7 @@ class StateRanks:
         sums = local.copy()
         received = np.empty_like(local)
         distance = 1
+        # Without lengths there is nothing to send. All ranks pass equally many, so all skip alike.
         while distance < self.size and local.size:
             self._messages = self._messages or self.comm.split(0)
             messages: Any = self._messages
@@ -57,6 +58,7 @@ class StateRanks:
                 # Only after the wait, since the send reads `sums`.
                 sums += received
             distance *= 2
+        # The last rank's sums are the totals. Broadcast into a copy, since `sums` is still needed.
         totals = self.comm.broadcast(sums.copy(), self.size - 1) if local.size else local
         return (sums - local).tolist(), totals.tolist()
 
@@ -68,6 +70,7 @@ class StateRanks:
         if not votes.any_true(self.comm, self.comm.broadcast_object(overall) != overall):
             return ""
         on_root = self.comm.broadcast_object(digests)
+        # Search the paths of both, since a member that one of the two ranks lacks differs too.
         paths = [path for path in {**on_root, **digests} if on_root.get(path) != digests.get(path)]
         message = ""
         if paths:
@@ -77,6 +80,7 @@ class StateRanks:
             )
         if len(paths) > 1:
             message += f" (as {counted(len(paths) - 1, 'more member')})"
+        # Ranks that equal rank 0 have no message of their own, but must raise the same error.
         return votes.first(self.comm, message) or ""
 
     def common(self, digests: Mapping[str, str]) -> set[str]:

@@ -7,7 +7,9 @@ loaders. What the steps have not changed is left to the restarted program.
 
 A *stream* is a generator's state, as a tree. A *holder* is a module or a leaf tensor, which has one
 of the flags. A *place* names a loop within `Run.epochs`, or an epoch's start, and a *mark* is the
-streams at a place. A *branch* is a new run that begins at another run's checkpoint.
+streams at a place. A *branch* is a new run that begins at another run's checkpoint. A *start* is
+one launch of the program. A GPU's *slot* is 0 for the rank's first GPU, 1 for its second, and so
+on. A *feed* gives a loop its batches (hpcai/run/loaders/), and stores its history by `of_feeds`.
 """
 
 from __future__ import annotations
@@ -76,7 +78,11 @@ class ImplicitState:
         self.of_feeds: Callable[[], dict[str, Any]] = dict  # returns more members, by name
 
     def watch(self, trees: Mapping[str, StateNode], is_in_epoch: bool) -> None:
-        """Note the state at the start of a loop. `trees` has the tracked names."""
+        """Note the state at the start of a loop. `trees` has the tracked names.
+
+        `is_in_epoch`: the loop lies within `Run.epochs`. Marks serve such loops, so
+        `_streams_before` must stay at the end of the loop before the whole `Run.epochs`.
+        """
         sources = {path: node.source for name in trees for path, node in nodes(trees[name], name)}
         self._tracked_ids = set(map(id, filter(generators.type_of, sources.values())))
         self._holders = dict(_holders(sources))
@@ -105,6 +111,7 @@ class ImplicitState:
         Collective if `made` is 1.
         """
         states = self._states()
+        # `_alike` was filled after the first step, so these have been used in the second.
         drawn = [name for name, state in self._alike.items() if states.get(name, state) != state]
         self._alike = {}
         if made == 1 and ranks.size > 1:
@@ -112,6 +119,7 @@ class ImplicitState:
             # equally seeded generators in different states.
             alike = ranks.common(states | self._torch_seeds())
             self._alike = {name: state for name, state in states.items() if name in alike}
+        # Drop a GPU's slot from the name, since the caller looks the name up in SEEDING.
         return [name.partition(":")[0] for name in drawn]
 
     @advisory(dict)
@@ -146,7 +154,8 @@ class ImplicitState:
         state |= self.of_feeds()
         if not votes.any_true(ranks.comm, any(state.values())):
             return None
-        # The seeds join only after the vote, since they are never empty.
+        # The seeds join only after the vote, since they are never empty. By them `restore` tells
+        # whether a branch has seeded a generator anew.
         tree = kinds.describe(state | {"seeds": self._by_slot(self._seeds)}, NAME)
         self.streams = drawn
         members = dict(tree.members)
@@ -195,6 +204,7 @@ class ImplicitState:
         between those two loops, such as an epoch's shuffle, draws the same numbers again.
         """
         if NAME in saved.index:
+            # Read at the first skipped loop only. The others get the same streams.
             if self.streams is _NOTHING:
                 self.streams = self._by_number(saved.records(NAME)[0].tree.members["before"])
             self._set_generators(self.streams.members)
@@ -207,10 +217,12 @@ class ImplicitState:
         if NAME not in saved.index:
             return
         reference, records = saved.records(NAME)
+        # The marks have served already, while the resume passed their places (see `mark`).
         members = {
             key: node for key, node in reference.tree.members.items() if MARK not in str(key)
         }
         likes = {path_of(NAME, path): x for path, x in self._tensors().items()}
+        # A DTensor's gradient is stored once, as a full array, so it needs no mean.
         distributed = dtensors.within(members["gradients"], NAME)
         # Streams that were equal on all ranks continue, since the program may rely on that. The
         # others get a new seed for each rank. The mean of the accumulated gradients stays the same.
@@ -231,6 +243,7 @@ class ImplicitState:
 
         saved_streams = members.pop("generators")
         streams = dict(self._by_number(saved_streams).members)
+        # `_by_number` has dropped the slots for which this rank has no GPU.
         if len(streams) < len(saved_streams.members) and ranks.rank == 0:
             log.warn(_FEWER_GPUS_WARNING)
         self.streams = self._by_number(reference.tree.members["generators"])
@@ -304,7 +317,8 @@ class ImplicitState:
             # The program has not used CUDA yet, so there are no generators to restore into.
             gpus.start_cuda()
             self._note_seeds()
-        # Up to version 0.5 a checkpoint has no offsets, and the current GPU's generator.
+        # Up to version 0.5 a checkpoint has no offsets, and the current GPU's generator. A new
+        # RankGpus knows no arrays, so its slot 0 is the current GPU.
         known = self._gpus if self._gpus.saved_offsets else gpus.RankGpus()
         return saved._replace(members=_renamed(saved.members, dict(enumerate(known.by_slot()))))
 
@@ -328,6 +342,7 @@ class ImplicitState:
         return {name: found[name] for name in found if id(found[name]) not in self._tracked_ids}
 
     def _tensors(self) -> dict[str, Any]:
+        """Return the holders that can have a gradient."""
         return {path: x for path, x in self._holders.items() if not kinds.is_module(x)}
 
     def _flags(self) -> dict[str, bool]:

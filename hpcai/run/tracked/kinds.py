@@ -291,6 +291,7 @@ def loader_position(loader: Any, state: Members) -> dict[str, int]:
     An earlier release may have listed the files by another rule, and a position counts in that
     order. Raises: DataError if the files have changed.
     """
+    # A WorkGroup without a communicator is this rank alone.
     loader.find_files(state.get("files", ""), WorkGroup())
     return loader.position_in(state)
 
@@ -325,6 +326,7 @@ def lists_all_parameters(optimizer: StateNode) -> bool:
     if not entries.keys() >= {"state", "param_groups"}:
         return False
     listed = [group.members.get("params") for group in entries["param_groups"].members.values()]
+    # A group's "params" is a list of indices. A subclass that saves only its shard lists fewer.
     count = sum(len(node.content or ()) for node in listed if node is not None)
     return count == len(optimizer.members[PARAMETERS].content)
 
@@ -346,6 +348,8 @@ def _state_dict(value: Any) -> Any:
     zero = _zero_class()
     # Save by the class that will load: a subclass's `load_state_dict` expects its own format.
     has_own_format = getattr(value.load_state_dict, "__func__", None) is not zero.load_state_dict
+    # In this mode the local optimizer `optim` is made only during the first steps, so there is no
+    # shard to take. A subclass with its own format may not need one.
     if value._overlap_with_ddp:
         if has_own_format:
             return value.state_dict()
@@ -390,6 +394,8 @@ def _join_object(source: Any, content: None, members: Members) -> Any:
         own_keys = {bare_path(key): key for key in own}
         for key in [key for key in state if key not in own]:
             state[own_keys.get(bare_path(key), key)] = state.pop(key)
+    # The first test asks for the format of the saved state, and the second for the format that this
+    # optimizer writes, and so reads.
     if is_zero_optimizer(source) and lists_all_parameters(describe(members, "")):
         if lists_all_parameters(describe(source, "")):
             source.load_state_dict(state)
@@ -509,6 +515,7 @@ def describe(value: Any, name: str, keys: KeyPath = (), is_in_pytree: bool = Fal
     cls: type = type(value)
     try:
         kind = _kind_of(cls, is_in_pytree)
+        # This depends on the value, so `_kind_of`, which is cached by class, cannot decide it.
         if kind == "namedtuple" and _holds_definitions(value):
             kind = "pytree"
         if kind == PLAIN:
@@ -524,6 +531,7 @@ def describe(value: Any, name: str, keys: KeyPath = (), is_in_pytree: bool = Fal
         raise UsageError(
             f"{format_path(name, keys)}: expected state that can be saved, got {one_line(error)}"
         ) from None
+    # Below a registered node of JAX or PyTorch, functions are allowed as leaves (see `_kind_of`).
     is_in_pytree |= kind.endswith("pytree")
     children = {
         key: describe(member, name, (*keys, key), is_in_pytree) for key, member in members.items()
@@ -548,6 +556,7 @@ def restore(current: StateNode | None, saved: StateNode, in_place: bool = True) 
     kind = KINDS[saved.kind]
     current_members = NO_MEMBERS if current is None else current.members
     keys = list(saved.members)
+    # The order of an OrderedDict is part of its state, so there the saved order wins.
     if saved.kind != "OrderedDict" and current_members.keys() == set(keys):
         keys = list(current_members)  # a program may pair two dicts by their order
     members = {
@@ -564,6 +573,8 @@ def _source_for(current: StateNode | None, saved: StateNode, in_place: bool) -> 
     are_both_dicts = {current.kind, saved.kind} <= DICTS
     if current.kind != saved.kind and not are_both_dicts:
         return None
+    # An object that exports its state, such as a model, can only be loaded in place: a shallow copy
+    # would share its tensors anyway.
     if in_place or KINDS[saved.kind].exports:
         return current.source
     # A copy keeps a defaultdict's factory, and the attributes of PyTorch's state dicts.

@@ -85,6 +85,7 @@ def is_only_random(tree: StateNode) -> bool:
     """
     if is_random(tree):
         return True
+    # A list as content holds plain values (see kinds.py), which need a rule as any number does.
     has_values = tree.kind in (ARRAY, PLAIN) or isinstance(tree.content, list)
     return not has_values and all(map(is_only_random, tree.members.values()))
 
@@ -119,6 +120,7 @@ def sum_trees(trees: Sequence[StateNode], like: StateNode, name: str) -> StateNo
     total = _merge_all([_begin_merge(tree, name, ()) for tree in trees], "sum", name)
     if total is None:
         total = _with_zeros(_begin_merge(like, name, ()))
+    # Members that are not summed, such as a loader, come from a tree that this rank takes over.
     form = trees[0] if trees else like
     return _finish_merge(total, form)
 
@@ -178,7 +180,11 @@ def _merge_all(trees: Sequence[StateNode], rule: str, name: str) -> StateNode | 
 
 
 def _begin_merge(node: StateNode, path: str, common: Collection[str]) -> StateNode:
-    """Return a tree with a PartialMerge for each number and each array of numbers."""
+    """Return a tree with a PartialMerge for each number and each array of numbers.
+
+    `common` has the paths of arrays that are equal on all ranks. Their mean, max or min is that
+    same array, so they need not travel. A sum changes them, and so passes no paths.
+    """
     # A generator's state and a loader's position are no quantities to add or average.
     if is_random(node) or node.kind == LOADER or (node.kind == ARRAY and path in common):
         return UNCHANGED
@@ -206,6 +212,7 @@ def _to_partial_merge(value: Any) -> Any:
     are returned as they are.
     """
     if not isinstance(value, (np.ndarray, np.generic)):
+        # A Python number is not widened: floats have 64 bits, and integers cannot overflow.
         return PartialMerge(value, 1, type(value)())
     if value.dtype.kind in "SUMm":  # strings and times are not merged, but must be equal
         return value
@@ -282,7 +289,8 @@ def _with_zeros(node: StateNode) -> StateNode:
 def _finish_merge(node: StateNode, like: StateNode | None) -> StateNode:
     """Return the tree of a finished merge, with the former types.
 
-    `like` gives the members that were not merged.
+    `like` gives the members that were not merged. It is None below a key that only other ranks'
+    dicts have, and a generator there has no state to take.
     """
     # By kind, since a node that came from another rank is a copy of UNCHANGED.
     if node.kind == UNCHANGED.kind:
@@ -320,7 +328,7 @@ def repartition(
 
     The optimizer gives whole parameters to ranks, and assigns them anew on another number of ranks.
     So their state moves, and is not merged. `trees` are those of the former ranks that this rank
-    has read. Collective.
+    has read. `like` gives all but the state, such as the learning rates. Collective.
     """
     groups = optimizer.optim.param_groups
     own = [optimizer._param_to_index[x] for group in groups for x in group["params"]]

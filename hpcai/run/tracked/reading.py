@@ -58,6 +58,7 @@ class DistributedBytes:
     """
 
     def __init__(self, reader: CheckpointReader, array: str, ranks: StateRanks):
+        # Tracked state has a single layout, number 0. A span is the array's range in one file.
         spans = reader.spans(array, 0)
         self.nbytes = max((span.stop for _, span in spans), default=0)
         self._ranks = WorkGroup(ranks.comm)  # its scratch memory ends with the resume
@@ -79,8 +80,9 @@ class DistributedBytes:
         # All ranks of a node may hold a portion, and they share the node's memory.
         fits = image_fits(length * ranks.comm.layout.largest, memory.available())
         self._held_bytes = max(1, length) if fits else HELD_BYTES
+        # Asking for one byte reads `_held_bytes` of them, so this checks the whole portion.
         for start in range(self._start, self._stop, self._held_bytes):
-            self._local_bytes(start, start + 1)  # reads and checks
+            self._local_bytes(start, start + 1)
 
     def broadcast(self, start: int, stop: int) -> Array:
         """Return the same bytes on all ranks. Collective."""
@@ -246,6 +248,7 @@ class SavedState:
     def whole(self, address: ArrayAddress) -> Array:
         """Return all values of a DTensor, on all ranks."""
         content = self._parts.broadcast(address.at, address.at + address.nbytes)
+        # `content` begins at the array, and not at the start of PARTS.
         return address._replace(at=0).view(content)
 
     def records(self, name: str) -> tuple[SavedTree, list[SavedTree]]:

@@ -63,6 +63,7 @@ class StateCopy:
         # changes.
         if self._loaders is None:
             self._loaders = self._find_loaders()
+        # Perhaps only some ranks have found such a loader, but all ranks must raise.
         if unbindable_path := votes.first(ranks.comm, self._unbindable_path):
             raise RanksLost(
                 f"{unbindable_path} cannot go on with other ranks; track an hpcai.data.loader of "
@@ -93,6 +94,7 @@ class StateCopy:
 
         A loader of one rank needs no change. A loader of only some ranks cannot be rebound, since
         nothing says which survivors should share it; nor can a DataLoader with its own sampler.
+        `feed.ranks` are the ranks that share a loader's batches.
         """
         found = []
         for name, tree in self._trees.items():
@@ -113,15 +115,19 @@ class StateCopy:
         """Return a name's tree for the surviving ranks, merged by its rule. Collective."""
         tree = self._trees[name]
         spread, _, rule = self._declarations[name]
+        # DTensors are declared as replicated, although a rank has only its shard.
         if dtensors.within(tree, name):
             spread = "sharded"
-        # After a mere stall all ranks are still there, and nothing is lost.
+        # After a mere stall all ranks are still there, and nothing is lost. State under "reset"
+        # needs nothing of the failed ranks, so each survivor keeps its own.
         if spread == "replicated" or ranks.size == self.size or rule == "reset":
             return tree
         if spread == "sharded":
             raise RanksLost(
                 f"the ranks that failed had the only copy of their part of {name}; {_RESUME}"
             )
+        # Generators need no rule: each survivor continues its own stream. The ranks vote, so that
+        # all raise or none.
         if rule is None:
             if not votes.all_true(ranks.comm, merging.is_only_random(tree)):
                 raise RanksLost(
@@ -148,6 +154,7 @@ class StateCopy:
 
 def loader_within(value: Any) -> Any:
     """Return the loader that an object is, or wraps as hpcai.torch.data does; else None."""
+    # A DataLoader has the wrapper as its `dataset`, and the wrapper has the `loader`.
     for holder in (value, getattr(value, "dataset", None)):
         loader = getattr(holder, "loader", holder)
         if kinds.KINDS[kinds.LOADER].matches(type(loader)):

@@ -34,6 +34,9 @@ def read(
 ) -> Any:
     """Return what `reducer.restore` takes, given the trees from SavedState.records.
 
+    `meta` and `shared` are equal in all records. They are taken from `reference`, since with more
+    ranks than before, some ranks have no `records`.
+
     Raises: CheckpointError.
     """
     state = kinds.restore(None, reference)

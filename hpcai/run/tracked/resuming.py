@@ -105,6 +105,8 @@ class Resumption:
         else:
             fitted = self._placed(name, current, self.saved.tree(name))
             self._require_fitting(name, current, fitted)
+        # The first start's settings in the index are rank 0's, and speak for all ranks only if the
+        # state is replicated.
         if declaration.spread == "replicated" and self._ranks.rank == 0:
             self._warn_of_new_settings(name, current, fitted.tree)
         # A program that makes a new pytree in each step may still use its first one, say as a
@@ -127,6 +129,9 @@ class Resumption:
         """
         entry = self.saved.index.get(name, {})
         objects = structure.objects_of(current)
+        # `objects` names the classes and sizes of optimizers and the like. If the name was never
+        # rebound, other objects mean another program, which `prepare` must check. Older checkpoints
+        # have no such field.
         return bool(entry.get("rebound")) and entry.get("objects", objects) != objects
 
     def require_all_tracked(self, names: Collection[str]) -> None:
@@ -149,8 +154,8 @@ class Resumption:
         learning rate that a scheduler has lowered would be named.
         """
         first = self.saved.index[name].get("settings")
-        # Older checkpoints have no settings. A name that is restored a second time has the
-        # checkpoint's values already.
+        # Older checkpoints have no settings. Those of a rebound name may be of another phase's
+        # object. A name that is restored a second time has the checkpoint's values already.
         if first is None or self.was_rebound(name) or name in self._compared:
             return
         self._compared.add(name)
@@ -182,6 +187,7 @@ class Resumption:
             )
         saved = Declaration(entry["spread"], entry["axis"])
         may_now_differ = saved.spread == "replicated" and declaration.spread == "per rank"
+        # The index stores no merge rule.
         if saved != declaration._replace(merge=None) and not may_now_differ:
             raise mismatch_error(name, _describe(saved), _describe(declaration), self.saved.path)
 
@@ -207,6 +213,7 @@ class Resumption:
         likes = dtensors.templates(current, name)
         known = unwrapped(array_leaves(current, name) | likes)
         for path, stored in array_leaves(saved.tree, name).items():
+            # An optimizer's moment is not added in this sense: its parent path is a parameter's.
             is_added = bare_path(path) not in known and path.rpartition("[")[0] not in known
             # The steps have added this DTensor, so its template has to be guessed.
             if is_added and isinstance(stored, ArrayAddress):
@@ -294,7 +301,9 @@ class Resumption:
         # Replicated state comes here only for its buffers, which are statistics, and are averaged.
         rule = declaration.merge if declaration.is_own else "mean"
         if self.saved.index[name]["spread"] == "replicated":
-            # Every saved rank had the same value, so its mean, max and min are that value.
+            # The name has become per-rank since the checkpoint. Every saved rank had the same
+            # value, so its mean, max and min are that value, and no rule is needed. A sum counts
+            # the value once for each saved rank.
             reference = self._placed(name, current, self.saved.tree(name))
             saved_ranks = range(ranks.rank, self.saved.ranks, ranks.size)
             records = [reference for _ in saved_ranks]
@@ -302,6 +311,8 @@ class Resumption:
                 rule = "first"
         else:
             reference, records = self.saved.records(name)
+            # Arrays that were equal on all ranks need no merge. They are known by identity, so find
+            # them before `_placed` replaces any.
             stored_once = set(map(id, reference.common))
             leaves = array_leaves(reference.tree, name)
             common = {path for path, x in leaves.items() if id(x) in stored_once}
@@ -316,10 +327,13 @@ class Resumption:
         trees = [record.tree for record in records]
         if rule == "reset":
             merged = current
+        # A ZeroRedundancyOptimizer's state moves with its parameters, if it has PyTorch's format.
+        # The ranks vote, since each has read other trees, and the move is collective.
         elif kinds.is_zero_optimizer(current.source) and votes.all_true(
             ranks.comm, all(map(kinds.lists_all_parameters, (current, *trees)))
         ):
             merged = merging.repartition(ranks, trees, reference.tree, current.source)
+        # The reference is the saved rank 0's tree. Its generators get new seeds below.
         elif rule == "first" or (rule is None and merging.is_only_random(reference.tree)):
             merged = reference.tree
         elif rule == "sum":

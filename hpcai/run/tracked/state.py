@@ -9,6 +9,10 @@ A name is *rebound* if it gets another object, as in each step of a JAX loop. It
 loop works on a new object that `track` never got, so that checkpoints hold the first value. The
 *trial* is a capture before the first step, so that state which cannot be saved fails early.
 
+A declaration *is own* if each rank has a full value of its own: per-rank state, or a reducer. A
+*branch* is a new run that begins at another run's checkpoint. `is_in_epoch` says that a loop lies
+within `Run.epochs`, where a resume runs the code before the epoch's inner loop a second time.
+
 Names are handled in sorted order wherever collectives follow, since ranks may pass them in
 different orders.
 """
@@ -113,7 +117,9 @@ class TrackedState:
         self.ranks = StateRanks(comm)
         self._resume = resume
         self._about_run = about_run
-        self.optional: set[str] = set()  # names of the checkpoint that need not be tracked
+        # Names of the checkpoint that need not be tracked: the program tracks them only within
+        # epochs that a resume skips.
+        self.optional: set[str] = set()
         self.gpus = RankGpus()
         self.implicit = implicit.ImplicitState(self.gpus)
         self._declarations: dict[str, Declaration] = {}
@@ -136,7 +142,8 @@ class TrackedState:
         """Track new names, and restore them from the checkpoint that the run resumes. Collective.
 
         Returns: the names whose restored value is another object than the given one, each with
-            whether the given one lacks restored arrays.
+            whether the given one lacks restored arrays. A program that drops the result of
+            `track` loses these values, and the caller warns of those with arrays.
         Raises: on all ranks.
         """
         ranks = self.ranks
@@ -177,7 +184,9 @@ class TrackedState:
                         name, declared.declaration, declared.value, trees[name]
                     )
 
-        # Checkpoints record the structures of the run's first start and of this one.
+        # Checkpoints record the structures of the run's first start and of this one, and a resume
+        # accepts either. This start may have tracked trained state, where a new process has the
+        # first structure again. The settings stay those of the first start, to detect edits.
         for name, declaration in declarations.items():
             current = structure.structure_of(trees[name], name, declaration.axis)
             of_first_start = restorations[name].initial_digests[:1] if name in restorations else []
@@ -200,6 +209,8 @@ class TrackedState:
             return {name: _apply(name, restoration) for name, restoration in restorations.items()}
 
         restored = ranks.comm.on_all(restore_all)
+        # A known name comes here only with a new object (see `is_new`), so what `_restored` has for
+        # that name is out of date too.
         self._rebound.update(self.values.keys() & values.keys())
         self.values.update(
             {name: declared.value for name, declared in new_state.items()} | restored
@@ -216,6 +227,7 @@ class TrackedState:
         # A copy of a model that was restored before the model can be distributed like it now.
         for name in resumption.take_placeable() if resumption is not None else ():
             self._restore_again(name)
+            # Digests cover only a rank's shard, so `seal` would take the move for a change.
             self._restored[name].digests[:] = self._digests_of([name]).values()
         for name, digest in self._digests_of(restored).items():
             self._restored[name] = _Restored(trees[name], [digest], first_digests.get(name, ""))
@@ -268,6 +280,7 @@ class TrackedState:
         self._has_looped = True
         self.is_in_epoch = is_in_epoch
         self.note_restored()
+        # A reducer's tree is made of what it saves, and has no objects of the program to watch.
         names = [name for name in self.values if self._declarations[name].spread != "a reducer"]
         trees = self.ranks.on_all(lambda: {name: self._tree(name) for name in sorted(names)})
         self.gpus.begin_loop(trees)
@@ -282,7 +295,8 @@ class TrackedState:
     ) -> None:
         """End the resume, if there is one, at the loop of its checkpoint. Collective.
 
-        `variables` are those of the loop's function, for warnings.
+        `variables` are those of the loop's function, for warnings. `is_branch`: global generators
+        that the program has seeded anew are not restored, so that an ensemble's members differ.
 
         Raises: on all ranks, unless all of the checkpoint is tracked.
         """
@@ -321,6 +335,7 @@ class TrackedState:
         """Check a loop's first or second step, which is number `made` of this start. Collective.
 
         Ranks that drift apart then fail after one step, and not minutes later at a checkpoint.
+        `is_saved`: the run writes checkpoints, and only those require equal replicas.
         """
         self.implicit.after_early_step()
         for name in self.implicit.drawn_alike(self.ranks, made):
@@ -340,6 +355,7 @@ class TrackedState:
         first values, and cannot show that a name is stale.
         """
         self._first_digests = {}
+        # As for ordinary steps, the first two show whether gradients accumulate.
         if made <= 2:
             self.implicit.after_early_step()
 
@@ -348,6 +364,7 @@ class TrackedState:
 
         While a resume catches up, an equal value may replace the restored one without a warning.
         """
+        # The program may have wrapped the value in `per_rank` or `sharded` again.
         value = _as_declared(value, None).value
         return value is self.values[name] or _digest(value) == _digest(self.values[name])
 
@@ -423,6 +440,7 @@ class TrackedState:
                     "it under `if not run.is_catching_up`."
                 )
             variable = variables.get(name, value)
+            # A variable of the same name but of another type is probably not meant as this state.
             if variable is not value and type(variable) is type(value):
                 self._warn_of_variable(name, variable, is_in_epoch)
 
@@ -442,6 +460,7 @@ class TrackedState:
                 "would use a wrong one. Before the epoch's inner loop, write "
                 f"`{name} = run.track({name}={name})`."
             )
+        # `tree` is what `track` got. A variable that still equals it was not changed at all.
         elif digest != digest_of_tree(tree):
             self._warn(_CHANGED_TWICE_WARNING.format(name))
 
@@ -453,6 +472,7 @@ class TrackedState:
         been computed from the state of the middle of the epoch.
         """
         first = self._restored[name].first_digest if name in self._restored else ""
+        # "" means that no first value is known: the name was not restored, or has an object.
         if first not in ("", _digest(_as_declared(value, None).value)):
             self._warn(
                 f"Your code before this epoch's inner loop changes {name}, and the resume ran that "
@@ -482,6 +502,7 @@ class TrackedState:
             tree = trees[name]
             declaration = declarations[name]
             initial = self._initial[name]
+            # Only such names can have unequal digests here: `_checked_trees` has compared the rest.
             if declaration.is_own or structure.buffer_paths(tree, name):
                 common = ranks.common(path_digests[name])
                 self._warn_of_drift(name, tree, path_digests[name].keys() - common)
@@ -538,7 +559,10 @@ class TrackedState:
         self._copy = StateCopy(self.values, self._declarations, self.ranks.size, self._copy)
 
     def recover(self, comm: Communicator, survivors: Sequence[int]) -> None:
-        """Return to the values that `remember` copied, on the ranks of `comm`. Collective."""
+        """Return to the values that `remember` copied, on the ranks of `comm`. Collective.
+
+        `survivors` belongs to the interface RecoverableState, and is not needed here.
+        """
         assert self._copy is not None
         self.ranks = StateRanks(comm)
         if votes.any_true(comm, not self._first_digests):
@@ -587,6 +611,8 @@ class TrackedState:
         different models unnoticed.
         """
         for name, declared in new_state.items():
+            # `per_rank(model, merge="mean")` declares a model whose buffers differ, but whose
+            # parameters are meant to be equal.
             if declared.declaration.merge != "mean":
                 continue
             parameters = {}
@@ -607,6 +633,7 @@ class TrackedState:
             if saved is not None:
                 self._resumption = Resumption(saved, self.ranks, self.gpus)
                 self.implicit.begin_resume(saved)
+            # Set last, so that a call after a failed read does not pass for a fresh start.
             self._has_read_checkpoint = True
         return self._resumption
 
@@ -728,6 +755,8 @@ class TrackedState:
         """
         if self._first_step is not None:
             was_compared = not self._first_digests
+            # Compare only once, and only after a step. Within an epoch, wait for its end: the code
+            # after the inner loop may yet change a name, such as the best loss.
             if was_compared or step <= self._first_step or self.is_in_epoch:
                 return
         present_digests = {

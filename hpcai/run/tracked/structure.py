@@ -117,6 +117,7 @@ def objects_of(tree: StateNode) -> str:
     for _, node in nodes(tree, ""):
         if node.kind == OBJECT and not kinds.is_module(node.source):
             found.append(type(node.source).__name__)
+            # An optimizer. Phases may use the same class, and differ only in the parameters.
             if PARAMETERS in node.members:
                 shapes = node.members[PARAMETERS].content
                 found[-1] += f" of {counted(len(shapes), 'parameter')} {short_repr(shapes)}"
@@ -144,6 +145,7 @@ def buffer_paths(tree: StateNode, name: str) -> set[str]:
     for path, node in nodes(tree, name):
         is_of_nnx = arrays.is_subclass(type(node.source), "flax.nnx", "BatchStat")
         is_of_equinox = arrays.is_subclass(type(node.source), "equinox.nn", "State")
+        # Flax Linen has no class for them, only the collection name "batch_stats".
         if is_of_nnx or is_of_equinox or path.endswith(("batch_stats", "['batch_stats']")):
             paths.update(array_leaves(node, path))
     return paths
@@ -215,6 +217,8 @@ def require_shardable(tree: StateNode, name: str, axis: int) -> None:
                 f"{path}: sharded expected an array with an axis {axis}, got "
                 f"{describe_array(node.content)}"
             )
+    # Single values may be replicated beside sharded arrays. One alone has nothing to split, so the
+    # program probably means `per_rank`.
     if tree.kind == PLAIN or (tree.kind == ARRAY and not is_shard(tree.content, axis)):
         raise UsageError(
             f"{name}: sharded expected an array with an axis {axis}, got a single value; use "
@@ -241,10 +245,13 @@ class RestoreCheck:
 
         That is `current`, but with a copy of each container that stands for two different saved
         values. A program may begin with `average = params`, and let the two diverge. Restored into
-        the one container, the second value would overwrite the first.
+        the one container, the second value would overwrite the first. Without `in_place` the
+        restore makes new containers and arrays, so sharing those is harmless.
 
         Raises: CheckpointError, DataError, UsageError.
         """
+        # Where the program has an array, that array's library takes the values. Otherwise the saved
+        # library must make one.
         if saved.kind == ARRAY and (current is None or current.kind != ARRAY):
             arrays.require_imported(saved.library_name, path)
         if current is not None and current.kind == saved.kind:
@@ -296,6 +303,7 @@ class RestoreCheck:
         first_path, _, first_saved = self._targets.setdefault(
             id(current.source), (path, current, saved)
         )
+        # A name that is restored a second time meets its own entry. `is` spares the digests.
         if (
             first_path == path
             or first_saved is saved

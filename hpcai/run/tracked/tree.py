@@ -61,6 +61,7 @@ def bare_path(path: Any) -> str:
     >>> bare_path("model['state_dict']['module.head.weight']"), bare_path("model.module")
     ("model['state_dict']['head.weight']", 'model')
     """
+    # A wrapper's name at the end, as in "model.module", leaves the dot before it.
     return re.sub(r"\b(module|_orig_mod)(\.|$)", "", str(path)).rstrip(".")
 
 
@@ -133,6 +134,7 @@ def describe_array(array: Any, axis: int | None = None) -> str:
     """
     dtype, shape = arrays.dtype_and_shape(array)
     lengths = [str(length) for length in shape]
+    # Sharded state may also have arrays without dimensions, which are replicated (`is_shard`).
     if axis is not None and -len(shape) <= axis < len(shape):
         lengths[axis] = "*"
     return f"{arrays.dtype_name(dtype)} ({', '.join(lengths)})"
@@ -167,5 +169,5 @@ def digest_of_all(by_path: Mapping[str, str]) -> str:
 
 
 def digest_of_tree(tree: StateNode) -> str:
-    """Return one digest of all nodes of a tree."""
+    """Return one digest of all nodes of a tree, which does not depend on the tree's name."""
     return digest_of_all(digests(tree, ""))

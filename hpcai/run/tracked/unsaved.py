@@ -59,6 +59,7 @@ def in_code(value: Any, name: str, seen: set[int]) -> Named:
             # The other buffers are in the state dict.
             transient = module._non_persistent_buffers_set
             buffers = {key: x for key, x in module._buffers.items() if key in transient}
+            # `vars` has the tensors that are plain attributes, which no state dict holds either.
             yield from _arrays_among(vars(module) | buffers, path)
     elif callable(value):
         # This fails for a callable that is no function, a closure's variable that is not set yet,
@@ -70,6 +71,7 @@ def in_code(value: Any, name: str, seen: set[int]) -> Named:
             # A library's own arrays are not the program's. But its closures are followed, since a
             # wrapper, such as JAX's `grad`, holds the program's function there.
             is_installed = "-packages/" in function.__code__.co_filename
+            # hpcai is also matched by name, since it may run from a source directory.
             if not is_installed and not str(function.__module__).startswith("hpcai."):
                 variables |= scopes.globals
                 yield from _arrays_among(variables, function.__name__)
@@ -104,7 +106,7 @@ def _text_of(value: Any) -> str | None:
     if kinds.describe(value, "").kind != ARRAY:
         return f"{value}"
     # Slice every axis: flattening could copy the whole array. The `...` keeps an array without
-    # dimensions an array.
+    # dimensions an array. With `edge` elements on each axis, the corner has at most MAX_ELEMENTS.
     edge = int(MAX_ELEMENTS ** (1 / max(value.ndim, 1)))
     corner = value[(*[slice(edge)] * value.ndim, ...)]
     return checksum(arrays.as_bytes(arrays.host(corner)))

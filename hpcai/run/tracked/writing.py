@@ -43,7 +43,11 @@ class StateLayout:
     def add_tree(
         self, name: str, declaration: Declaration, tree: StateNode, initial_digests: list[str]
     ) -> None:
-        """Add replicated or sharded state. Collective. For `initial_digests` see structure.py."""
+        """Add replicated or sharded state. Collective.
+
+        `initial_digests` are those of the structures with which the run began. A resume accepts
+        them too, since a restarted program lacks what the steps add, such as Adam's moments.
+        """
         leaves, addresses = self._add_dtensors(name, tree)
         sharded = {path: x for path, x in leaves.items() if is_shard(x, declaration.axis)}
         replicated = {path: x for path, x in leaves.items() if path not in sharded}
@@ -68,6 +72,7 @@ class StateLayout:
         """Add state of which each rank has its own. Collective.
 
         The arrays at the paths `common` are equal on all ranks, and are stored once.
+        `initial_digests` is as in `add_tree`, and goes into the record, since it may differ too.
         """
         leaves, addresses = self._add_dtensors(name, tree)
         shared = {path: x for path, x in leaves.items() if path in common}
