@@ -72,11 +72,13 @@ class Events:
             self._metrics.keeps_cut_lines = goes_back
         self._backlog.clear()
         for sink in self._monitoring.all_sinks(self._folder, lambda: self.comm):
+            # A copy, since a program's own sink may keep or change the dict.
             sink.open(copy.deepcopy(about))
             # Listed only once open, so that `close` skips a sink that failed to open.
             self._sinks.append(sink)
         # The journal ignores steps, so a step need not pay for making it an event.
         self._step_sinks = [sink for sink in self._sinks if not isinstance(sink, Journal)]
+        # Otherwise the file opens on first use, where a failure is only a warning.
         if self._metrics is not None and must_write:
             self._metrics.open()
 

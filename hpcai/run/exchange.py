@@ -152,6 +152,7 @@ class StepExchange:
 def _as_float(name: str, value: Any) -> float:
     """Return a number, or the one element of an array of any library."""
     try:
+        # For several elements `item` raises ValueError in numpy, and RuntimeError in PyTorch.
         number = to_host(value).item() if hasattr(value, "item") else value
         # float() would also accept a string such as "1.5".
         if not isinstance(number, (str, bytes)):

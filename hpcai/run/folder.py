@@ -151,6 +151,7 @@ class RunFolder(NamedTuple):
 
         Raises: CheckpointError or OSError, on all ranks.
         """
+        # Every rank opens the store, since shards are written on every node.
         store = comm.on_all(self.open_store)
 
         def probe() -> None:
@@ -169,6 +170,7 @@ class RunFolder(NamedTuple):
                     f"{error}"
                 ) from None
 
+        # Before `probe`, so that a start with a mistyped path deletes nothing.
         comm.on_root(self.require_checkpoint)
         comm.on_root(probe)
         return store

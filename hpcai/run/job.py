@@ -102,6 +102,7 @@ class Job:
         self.options: dict[str, Any] = {}
         self.has_resumed = False
         self.is_concluded = False
+        # Whether the checkpoint of `saved_step` has a mark, which `conclude_step` may remove.
         self._saved_with_mark = False
         self._location = "" if self.folder is None else str(self.folder.location)
         self._requeue = RequeueGuard(self._location, HOW_TO_RESUME, comm.rank)
@@ -136,6 +137,7 @@ class Job:
                         self.source = comm.on_root(self.folder.after_restart)
                     store = self.source.prepare(comm)
                     self.saver = Saver(comm, store, settings.keep_checkpoints, self.votes)
+                    # Retention must not delete the checkpoint that `resume` names to make room.
                     self.saver.retention.origin = self.origin
                 elif self.origin:
                     comm.on_root(self.source.require_checkpoint)
@@ -171,6 +173,8 @@ class Job:
         self.has_resumed = True
         if self.folder is not None:
             # A run without a folder only evaluates, which says nothing of the job's progress.
+            # Without an origin the checkpoint is from this run's own folder, so this run does not
+            # repeat the steps that a run in another folder has saved.
             self._requeue.begin(step, has_own_checkpoint=not self.source.origin)
         self.step = self.saved_step = self.reported_step = step
         return result
@@ -194,6 +198,7 @@ class Job:
 
         With `must_write` a metrics file that cannot be opened is an OSError, else a warning. A
         start can fail at no cost, but a recovery should not end the training over its metrics.
+        `goes_back` says that the run resumes an older checkpoint than its newest; see Events.open.
         """
         line = None if self.settings.monitoring.quiet else self.new_line()
         about = {
@@ -439,6 +444,7 @@ def _clear_own_frames(error: BaseException) -> None:
     reference cycle with the traceback, which would keep the program's frames and models alive.
     """
     for frame, _ in traceback.walk_tb(error.__traceback__):
+        # The program's own frames stay, since its handler or debugger may read their variables.
         if frame.f_globals.get("__name__", "").startswith("hpcai."):
             with contextlib.suppress(RuntimeError):  # it is still running
                 frame.clear()

@@ -60,6 +60,7 @@ BACKGROUND_PAUSE_S = 1.0
 MAX_BYTES = 4096
 """The most bytes of a lock file that are read, since the file may have any content."""
 
+# A damaged or foreign lock file must not flood the message that names its holder.
 MAX_DESCRIPTION_CHARACTERS = 300
 
 # POSIX allows either error for a lock that another process holds.
@@ -92,6 +93,7 @@ class Locks:
     def __init__(self, folders: Sequence[Path], token: str = ""):
         self.folders = folders
         self.token = token or uuid.uuid4().hex
+        # For each held lock file, the paths that `_remove_unused` may delete at the release.
         self._locked: dict[Key, list[Path]] = {}
         self._released = False
 
@@ -129,6 +131,8 @@ class Locks:
             # Do not wait: the other ranks are ready to train.
             self.take(0.0)
         except FolderTaken:
+            # This run's token means that the failed rank 0 still holds the lock. An empty token
+            # does not show another run either, so it must not end this one.
             if any(token_of(folder) not in ("", self.token) for folder in self.folders):
                 raise
             threading.Thread(
@@ -170,6 +174,7 @@ class Locks:
         """
         with _held_mutex:
             for folder in self.folders:
+                # After `close`, report success without locking, which ends the retrying thread.
                 reason = None if self._released else self._try_lock(folder)
                 if reason is not None:
                     self._release_all()

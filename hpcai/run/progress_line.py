@@ -97,6 +97,7 @@ class ProgressLine:
         first_step, first_time = self._first
         parts = []
         if self.epochs:
+            # `step` counts from 1, so an epoch's last step must still show that epoch.
             epoch = min(self.epochs, (step - 1) // self.steps_per_epoch + 1)
             parts.append(f"epoch {_padded_count(epoch, self.epochs)}")
         parts.append(f"step {_padded_count(step, self.steps)}" if self.steps else f"step {step:,}")
@@ -142,6 +143,7 @@ def fit_line(parts: Sequence[str], done: float | None, width: int) -> str:
     shown = list(parts)
     # A line that fills the last column may wrap, and "\r" returns only within one row.
     available = width - 1
+    # The first part is cut rather than dropped, so that a narrow terminal still shows something.
     while len(shown) > 1 and len(GAP.join(shown)) > available:
         shown.pop()
     text = GAP.join(shown)[: max(0, available)]
@@ -207,6 +209,7 @@ def _format_value(value: float) -> str:
     # accuracy of 1, and keeps its decimals.
     if 100 <= abs(value) < 1e15 and value == int(value):
         return f"{value:,.0f}"
+    # Below 1e-3, four decimals would leave at most one significant digit.
     if value == 0 or 1e-3 <= abs(value) < 1e6:
         return f"{value:.4f}"
     return f"{value:.3e}"

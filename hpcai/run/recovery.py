@@ -114,9 +114,10 @@ def require_first_stall(comm: Communicator, step: int, last_stalled: int, settin
     """Raise StallError, which names the timeout's setting, if this step has stalled before.
 
     One stall may be a passing delay. A second suggests that the step needs more than the timeout,
-    and it would be repeated for ever.
+    and it would be repeated for ever. `last_stalled` is the step of the previous stall.
     """
     if step == last_stalled:
+        # The program ends with this error, and its exit must use the regrouped communicator.
         elastic.adopt(comm)
         raise StallError(
             f"ranks stalled twice after step {step:,} although none has failed; see {setting}"
@@ -172,6 +173,8 @@ class StepRecovery:
         self.membership.prepare()
         elastic.adopt(comm)
         self._state = state
+        # The step of the state's copy, and the step of the last stall; -1 for none, since 0 is a
+        # step.
         self._remembered_step = -1
         self._stalled_after = -1
 
@@ -200,7 +203,8 @@ class StepRecovery:
     def regroup(self, former: Communicator, step: int, outcome: StepOutcome | None) -> Regrouped:
         """Find the surviving ranks, and give them the state.
 
-        `step` and `outcome` are those of the last step that this rank has seen end.
+        `former` is the communicator before the failure, by whose rank numbers the state's copy is
+        divided. `step` and `outcome` are those of the last step that this rank has seen end.
 
         Raises, on all survivors: RanksLost if state was lost; StallError if a step stalls twice
         although no rank has failed.
@@ -212,6 +216,7 @@ class StepRecovery:
             nonlocal step, outcome
             survivors = comm.allreduce_object([former.rank], operator.add)
             # The outcome travels too, since ranks that missed it need its votes and metrics.
+            # Only steps are compared: outcomes of one step are equal, and None cannot be ordered.
             later = partial(max, key=operator.itemgetter(0))
             step, outcome = comm.allreduce_object((step, outcome), later)
             self.before_step(step)  # a rank that has not begun the next step has no copy yet

@@ -255,6 +255,7 @@ class Run:
         Raises: as `steps`.
         """
         with self._calling("epochs"):
+            # `on_all` raises one rank's error on all ranks, which would else wait in the next call.
             items = self.comm.on_all(lambda: epoch_loop.items_of(epochs))
             self._job.require_same_call(f"epochs({len(items)})", name=name)
             _require_name(name)
@@ -300,6 +301,7 @@ class Run:
             name: by which a resume finds this loop in the checkpoint, however the program changes.
         Raises: as `steps`; DataError if the data have changed within an epoch.
         """
+        # With only `steps`, the loop makes as many epochs as these steps need.
         limit = 1 if epochs is None and steps is None else epochs
         with self._calling("batches"):
             total = self._begin("batches", steps, limit, name, loader, data)
@@ -408,7 +410,9 @@ class Run:
     def _begin(self, call: str, total: Any, epochs: Any, name: Any, *feeding: Any) -> int | None:
         """Check a loop's arguments and begin the loop. Return the step before which it ends.
 
-        `feeding` has the loader and the `data` argument of `batches`.
+        `call` is the public method's name. `total` counts the steps of the whole run for `steps`
+        and `repeat`, but only this loop's steps for `batches`. `feeding` has the loader and the
+        `data` argument of `batches`.
         """
         has_batches = call == "batches"
         # Compare first, so that the checks below fail on all ranks or on none.

@@ -70,6 +70,7 @@ class Saver:
         self._writer = CheckpointWriter(comm, Retention(store, keep))
         self._thread = WriterThread()
         self._has_begun = False
+        # Whether writing waits for a vote that all GPUs have copied; None until `_prepare`.
         self._votes_on_copies: bool | None = None
         # The tasks of the saver before a recovery; None if there was none.
         self._inherited_tasks: list[WriteTask] | None = None
@@ -113,6 +114,7 @@ class Saver:
         names = self.comm.on_root(self.store.names)
         stored = sum(naming.step_of(name) <= step for name in names)  # the others are set aside
         # One more than are kept, since an old checkpoint is deleted after the new one is complete.
+        # With `keeps_best` the checkpoint of the best validation result stays besides the newest.
         return max(1, (self.retention.keep or 0) + keeps_best + 1 - stored)
 
     def require_possible(self, state: RunState, step: int, count: int) -> None:
@@ -214,6 +216,7 @@ class Saver:
             failures only warn, but no later checkpoint makes up for this one.
         """
         failure = self.finish()
+        # A saver that has begun no checkpoint has left no incomplete files.
         if self._has_begun:
             self.comm.on_root(lambda: try_or_warn(self.store.discard), slow=True)
         if failure:
@@ -275,6 +278,7 @@ class Saver:
         def clean_up() -> bool:
             try_or_warn(store.discard)
             try_or_warn(retention.scan)
+            # Only after a recovery is a checkpoint of this name known to hold the present state.
             return recovered and retention.has(name)
 
         # On the thread, since the store may be slower than the timeout of collectives. The task is
@@ -285,7 +289,10 @@ class Saver:
         return bool(self.comm.on_root(lambda: task.result))
 
     def _prepare(self, capture: Capture, is_trial: bool = False) -> None:
-        """Let the writer allocate memory for the captured runs. Collective."""
+        """Let the writer allocate memory for the captured runs. Collective.
+
+        `is_trial`: the capture is only checked by `require_possible`, and will not be written.
+        """
         self._writer.prepare(capture.runs, capture.layout, is_trial)
         if capture.copier is not None:
             capture.copier.pin(self._writer.memory)
@@ -359,6 +366,7 @@ class Saver:
             shard, failure = self._writer.write_in_pieces(name, capture.runs)
             # The shard is written already. A task presents the outcome as `_commit` expects it.
             self._writing = self._begin_task(functools.partial(_written, shard, failure))
+            # Another round follows only if the store was full and the commit has made room.
             if not self._end_commit():
                 return
 
@@ -394,6 +402,7 @@ class Saver:
         Rank 0's thread then commits the checkpoint, or removes it after a failure. Collective.
         """
         assert self._writing is not None
+        # The commit is queued behind the look on rank 0's thread, so the look must end.
         self._stop_looking.set()
         failure = self._writing.wait()
         outcome = self._writer.gather(self._writing.result, failure)
@@ -451,7 +460,11 @@ def _written(shard: Shard | None, failure: str) -> Shard | None:
 def _commit_when_written(
     retention: Retention, manifest: Manifest, files: int, stop: threading.Event
 ) -> bool:
-    """Commit a checkpoint once the store has all its files; return False if `stop` comes first."""
+    """Commit a checkpoint once the store has all its files; return False if `stop` comes first.
+
+    `files` is the number of shards. They are read from the store, since the thread that runs this
+    must make no collective call.
+    """
     # Look at once for a single file: this thread has just written it.
     pause_s = FIRST_LOOK_S if files > 1 else 0.0
     while not stop.wait(pause_s):
@@ -465,7 +478,10 @@ def _commit_when_written(
 def _commit_or_raise(
     retention: Retention, manifest: Manifest, failed: Sequence[tuple[int, str]]
 ) -> None:
-    """Commit a checkpoint, or raise, since only a task's failure reaches the other ranks."""
+    """Commit a checkpoint, or raise, since only a task's failure reaches the other ranks.
+
+    `failed` has the rank and the reason of each write that failed.
+    """
     if not retention.commit_and_prune(manifest, failed):
         raise CheckpointError(ROOM_WAS_MADE)
 

@@ -135,6 +135,7 @@ def _signal_names(signals: Any) -> tuple[str, ...]:
 
 
 def _signal_name(member: Any) -> str:
+    # Users write signal.SIGUSR1, "SIGUSR1" or "usr1", and `validate` needs one spelling.
     return str(getattr(member, "name", member)).upper().removeprefix("SIG")
 
 

@@ -91,6 +91,7 @@ class StepLog:
         """
         had_nothing_to_do = not self._steps and earlier.get("steps") == step
         if had_nothing_to_do and isinstance(earlier.get("metrics"), dict):
+            # The program may still have logged values after its loop, such as a new test loss.
             return earlier | {"metrics": earlier["metrics"] | self.latest}
         return {
             **common_fields(comm, step),

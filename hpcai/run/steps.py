@@ -173,10 +173,13 @@ class Steps:
         if counts_as_step:
             job.step += 1
             self._log.release()
+            # Held, so that `add` below puts the epoch's values into this line.
             self._log.end_step(job.step, {}, holds=True)
             self._time_step()
         self._log.add(means)
         self._process_votes()
+        # Each epoch ends with a checkpoint, so that a resume does not repeat the code after its
+        # loop.
         self._owes_checkpoint = True
         return bool(job.summed_votes[STOP])
 
@@ -235,10 +238,12 @@ class Steps:
             if self._outcome is not None:  # a failure may have interrupted the work after a step
                 self._conclude_step()
             elif self.is_in_epoch and job.step >= self._total:
+                # No step is left, and the checkpoint waits for the epoch's remaining code.
                 job.is_concluded = True
             else:  # a signal may have come in the last step of the loop before
                 self.conclude_between_steps(last=job.step >= self._total)
             self._start_clocks()
+            # The next step that needs `_conclude_step` without a vote; infinite if there is none.
             due_step = 0.0
             while not job.is_concluded:
                 self.is_in_step = True
@@ -365,6 +370,7 @@ class Steps:
         Raises: UsageError if it must and cannot.
         """
         self.job.require_same_call("repeat", elastic=elastic)
+        # None means: survive failures where that is possible, and make no error otherwise.
         if elastic is not None and not elastic:
             return False
         # If one rank cannot survive failures, none may try, since an elastic loop has other
@@ -375,7 +381,10 @@ class Steps:
         return not reason
 
     def _recover(self, is_concluded: bool = False) -> None:
-        """Continue with the survivors of a failure, after the last step that any has seen end."""
+        """Continue with the survivors of a failure, after the last step that any has seen end.
+
+        `is_concluded`: the failure came in `_end`, after the loop's last step and its checkpoint.
+        """
         job = self.job
         start_time = perf_counter()
         former_size = job.comm.size
@@ -400,6 +409,7 @@ class Steps:
         job = self.job
         comm = job.comm
         timeout_s = comm.transport.timeout_s
+        # A program that survives failures keeps its timeout, by which it notices a frozen rank.
         if job.is_concluded and not ending.survives_failures():
             comm.limit_waits(timeouts.ENDLESS_S)  # rank 0 may evaluate for any time
         try:
@@ -407,6 +417,7 @@ class Steps:
             job.require_same_call("the end of its with block", step=job.step)
         finally:
             comm.limit_waits(timeout_s)
+        # A run without a loop has opened no outputs, and has no steps to summarize.
         if not self._has_begun:
             return
         self._at_end()
@@ -435,7 +446,10 @@ class Steps:
         )
 
     def _write_summary(self, waiting: dict[str, Any] | None) -> None:
-        """Close the metrics file, write summary.json, and emit the "end" event. On rank 0."""
+        """Close the metrics file, write summary.json, and emit the "end" event. On rank 0.
+
+        `waiting` is what `_name_straggler` has returned: the ranks' waits, if one rank is slow.
+        """
         job = self.job
         # First, so that a sink finds all steps in the file when it gets the "end" event.
         job.events.close_metrics()

@@ -121,6 +121,7 @@ def is_running(path: Path) -> bool:
     A training holds a lock on its record, which the system releases if the process dies. Where
     locks do not work the answer is no, so that a resume stays possible.
     """
+    # A shared lock suffices to detect the holder's exclusive one, and needs no write access.
     with contextlib.suppress(OSError), path.open("rb") as file:
         try:
             fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -201,6 +202,7 @@ class Ownership:
         """Return a path as a record has it, so that the folder can be moved or copied."""
         if "://" in str(path):
             return str(path)
+        # Only the parent is resolved, so that every path to the folder gives the same record.
         parent, name = os.path.split(os.path.abspath(path))  # a checkpoint may be a link
         resolved = os.path.join(os.path.realpath(parent), name)
         return os.path.relpath(resolved, os.path.realpath(self.folder))
@@ -275,7 +277,8 @@ class Ownership:
     def begin(self, **changes: Any) -> None:
         """Write the record in this command's name, and hold it until `end`."""
         for training in _ended:
-            # The program has gone on after the error, as a sweep does after a pruned trial.
+            # The program has gone on after the error, as a sweep does after a pruned trial, so the
+            # failed trial's record would stay for ever. A preempted training is still to resume.
             record = self.others.get(training.path)
             if training.has_failed and record and not record.was_preempted:
                 self._remove(training.path)
@@ -337,7 +340,8 @@ class Ownership:
     def move(self, paths: Iterable[Path], new_place: Callable[[str], Path]) -> None:
         """Point other trainings' records at the place to which their checkpoints are set aside.
 
-        Their own commands then still resume. Raises: OSError.
+        Their own commands then still resume. `new_place` takes a checkpoint's file name and returns
+        its new path. Raises: OSError.
         """
         for path in paths:
             record = self.others[path]
@@ -366,6 +370,7 @@ class Ownership:
 
     def _remove(self, path: Path) -> None:
         """Delete a record and its links. Its checkpoints stay."""
+        # This training's own record is the only one that `others` lacks.
         record = self.others.pop(path, self.record)
         with contextlib.suppress(OSError):
             for name in record.links:
@@ -442,6 +447,7 @@ class Ownership:
             # A requeue. The job's first command is the same one even if its arguments hold the
             # time. `is_running` is not asked, since a lost node may still hold the record's lock.
             return is_same_command or record.is_first_command
+        # A second copy of a running command must not take over that command's training.
         if not is_same_command or is_running(path):
             return False
         # Within its own job a command continues even if its configuration was edited meanwhile.
@@ -450,4 +456,5 @@ class Ownership:
         # After Ctrl-C or an error, a start by hand begins anew, as under torchrun. But a job of
         # hpcai submit is meant to finish, and deletes its file only then.
         is_meant_to_go_on = record.was_preempted or os.path.exists(record.job_file)
+        # An edited script or configuration makes the same command line another experiment.
         return is_meant_to_go_on and record.inputs == fresh.inputs

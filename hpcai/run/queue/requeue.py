@@ -110,6 +110,8 @@ class RequeueGuard:
         is_followed = rank in (None, launch().rank)
         self._allocation = _allocation_of(environment.value_of("JOB_FILE") if is_followed else "")
         self._is_root = is_followed and launch().rank == 0
+        # Absolute, since `begin` compares the directory with that of another allocation. `abspath`
+        # would break a URL.
         is_local = directory and "://" not in directory
         self._directory = os.path.abspath(directory) if is_local else directory
         # Without time stamps, so that a directory which each start names anew, as Hydra's, is known
@@ -131,6 +133,7 @@ class RequeueGuard:
         allocation = self._allocation
         if allocation.stopped is None:
             return True
+        # "" is a stop whose directory was not known, so this training may be the stopped one.
         if allocation.path and allocation.stopped not in ("", self._directory):
             return False
         self.withdraw()
@@ -147,7 +150,12 @@ class RequeueGuard:
         allocation = self._allocation
         earlier = allocation.earlier
         is_same_directory = earlier.directory == self._directory
-        # An earlier member of an ensemble, or a later one, is not the training that was stopped.
+        # The record has the steps of the training that was stopped, which say nothing of another
+        # training, such as an earlier or a later member of an ensemble.
+        # `has_own_checkpoint`: the training has resumed from its own directory, and not from a path
+        # in `resume`. It then continues its own work, although it may begin at the stopped
+        # training's first step: run A ends at step 10, run B branches from there and is stopped,
+        # and after the requeue A resumes at step 10. Without the flag A would seem to repeat B.
         is_other_training = not is_same_directory and (
             has_own_checkpoint or self._digest in earlier.finished
         )
@@ -168,7 +176,8 @@ class RequeueGuard:
                 "this job was requeued, but its training begins at step 0. If it had saved a "
                 f"checkpoint, it now repeats finished steps. To resume, {self._how_to_resume}"
             )
-        # In the same directory, the newest checkpoint may only have been damaged.
+        # A program that begins above step 0 in the same directory does resume: its newest
+        # checkpoint may only have been damaged. So it keeps the usual number of idle allocations.
         has_repeated = self._is_repeating and not (step and is_same_directory)
         self._change(has_begun=True, has_finished=False)
         # With this flag one idle allocation ends the job, so it is set only if no other training
@@ -181,6 +190,8 @@ class RequeueGuard:
         A checkpoint alone is no progress, since a program that begins anew saves in every
         allocation too. The module's docstring lists what counts.
         """
+        # The checkpoint from which the training began, or one that is reported again, shows no new
+        # work.
         if self._began is None or step <= self._saved:
             return
         self._saved = step
@@ -194,6 +205,8 @@ class RequeueGuard:
                 not allocation.record.has_repeated and 0 < self._began < earlier.saved < step
             )
         else:
+            # A resumed training gets further with any new step. One from step 0 does only if no
+            # earlier allocation has saved it: it is a later training, or this is its first save.
             is_first_save = number == earlier.training and not earlier.saved
             is_further = bool(self._began) or number > earlier.training or is_first_save
         if is_further or self._is_warm():
@@ -221,6 +234,7 @@ class RequeueGuard:
             self._change(
                 directory="", checkpoint="", began=0, saved=0, training=allocation.finished
             )
+        # The dict drops duplicates and keeps the order, so the limit forgets the oldest digests.
         finished = tuple(dict.fromkeys((*finished, self._digest)))[-MAX_FINISHED:]
         self._change(has_finished=True, has_repeated=False, finished=finished)
         if os.path.exists(allocation.path):
@@ -303,9 +317,7 @@ class RequeueGuard:
         self._change(has_progressed=True, has_repeated=False, idle_allocations=0)
 
     def _change(self, **fields: Any) -> None:
-        """Change the record in memory, which all trainings of the process share. `_write` stores
-        it.
-        """
+        """Change the record that all trainings of the process share, in memory until `_write`."""
         self._allocation.record = self._allocation.record._replace(**fields)
 
     def _write(self) -> None:

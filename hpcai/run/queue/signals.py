@@ -93,6 +93,7 @@ def recording(names: Sequence[str], answer: str = RUN_ANSWERS) -> Iterator[None]
     if not _recorders:
         _early.clear()
         _received.intersection_update(_unanswered)
+    # A signal that the last run could not answer stops this run; see `pass_on`.
     _early.update(_unanswered.intersection(_signal_numbers(names)))
     _unanswered.clear()
     _recorders.append((_signal_numbers(names), answer))
@@ -121,6 +122,7 @@ def _hand_back(handlers: Mapping[signal.Signals, Handler]) -> bool:
     """
     numbers = [number for number in handlers if number in _received]
     for number in numbers:
+        # Forgotten first, so that an enclosing `recording` does not requeue the job again.
         _received.remove(number)
         handlers[number](number, None)
     return bool(numbers)
@@ -236,6 +238,7 @@ def voting(votes: Array, names: Sequence[str], speaks: bool) -> Iterator[None]:
     handlers = dict.fromkeys(_signal_numbers(names), leave) | {signal.SIGINT: interrupt}
     # Launchers signal a DataLoader's workers too, which the rank needs to finish its step.
     with handling(handlers), sparing_children():
+        # Without an open `recording`, `_early` has only the signals of an earlier run.
         if _recorders and _early:
             votes[LEAVE] = 1  # a signal came while the run was starting
         yield
@@ -249,6 +252,8 @@ def stopping_slow_work(
 
     Such work has no steps whose votes could stop it, and may outlast the scheduler's grace time.
     """
+    # The default `has_signal` needs an open `recording`, since `_early` still has the signals of an
+    # earlier run until the next `recording` begins.
     noticed_at: float | None = None
 
     def request() -> Preempted | None:
@@ -295,6 +300,7 @@ def pass_on(votes: Array, names: Sequence[str]) -> None:
     A run that has made its last step ends normally. The scheduler signals only once, so the next
     run would otherwise train until it is killed.
     """
+    # Only a run on the main thread has handlers; see `recording`.
     is_main_thread = threading.current_thread() is threading.main_thread()
     if is_main_thread and (votes[LEAVE] or _early):
         _unanswered.update(_signal_numbers(names))

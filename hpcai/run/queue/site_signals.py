@@ -51,6 +51,7 @@ def _of_variable() -> list[str]:
     names = [word.removeprefix("SIG") for word in text.upper().replace(",", " ").split()]
     if names == ["NONE"]:  # as for --signals
         return []
+    # Checked here, so that the error names the variable, which the user may not have set.
     catchable = signal.Signals.__members__.keys() - {"SIGKILL", "SIGSTOP"}
     if not all(f"SIG{name}" in catchable for name in names):
         raise UsageError(f"HPCAI_SIGNALS is {text!r}; expected signals such as USR1,HUP")
