@@ -165,6 +165,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     submit_arguments, training = split_at_dashes(sys.argv[1:] if arguments is None else arguments)
     try:
         args = ParserBeforeTraining("hpcai.submit", __doc__, SubmitOptions).parse(submit_arguments)
+        # `-- --help` is answered here, since a job would wait in the queue only to print it.
         if not _is_program(training) and only_prints(training):
             parse(training)  # prints what was asked for, such as the help
             return 0
@@ -184,7 +185,11 @@ class _Submission(NamedTuple):
 
 
 def _is_program(words: Sequence[str]) -> bool:
-    """Return whether the words after -- are a command line, not options of hpcai.train."""
+    """Return whether the words after -- are a command line, not options of hpcai.train.
+
+    Every option of the trainer begins with a dash, and of command lines only `-m MODULE` does. No
+    words at all mean a training with the default options.
+    """
     return bool(words) and (words[0] == "-m" or not words[0].startswith("-"))
 
 
@@ -209,6 +214,7 @@ def _training(args: SubmitOptions, training: list[str]) -> _Submission:
     base_options = read_options(training)
     checks.check_launcher(base_options, args.launcher)
     folder = Path(str(base_options.run_dir)).absolute()
+    # Without a sweep the only run has no flags, and must not make the job an array.
     tasks = [flags for flags, _ in runs if flags]
     job = _job(args, training, folder, base_options.elastic, tasks)
     job, notes = _with_gpus(job, ["-m", "hpcai.train"])
@@ -246,6 +252,7 @@ def _program(args: SubmitOptions, command: list[str]) -> _Submission:
     notes += checks.check_torch_program(command, job.site, args.check_resume)
     job, gpu_notes = _with_cores(*_with_gpus(job, []))
     text = script.program(job)
+    # After script.program, which refuses texts such as a NUL that the checks would hand to bash.
     if job.checkpoints:
         notes += pattern.check(job)
     checks.check_program(folder, args.time, args.signal_seconds)
@@ -276,7 +283,9 @@ def _resume_check(args: SubmitOptions, command: list[str]) -> _Submission:
     flags = [f"{flag(name)}={value}" for name, value in given.items() if value]
     command = ["-m", module, "--check-resume", *flags, *words]
     time = args.check_time or min(args.time, CHECK_TIME, key=seconds)
-    # The real job's --signal-seconds may exceed the check's whole walltime.
+    # The real job's --signal-seconds may exceed the check's whole walltime, and _program would
+    # refuse that. So the signal takes at most 10% of the time, and at least the 1 s that the option
+    # requires.
     lead_s = min(args.signal_seconds, 1 + seconds(time, "--check-time") // 10)
     # `hpcai torch` has the pattern in `flags`. The batch script must not restart from it too.
     args = dataclasses.replace(args, time=time, signal_seconds=lead_s, checkpoints=None)
@@ -295,6 +304,7 @@ def _with_gpus(job: BatchJob, program: Sequence[str]) -> tuple[BatchJob, list[st
     if not gpus.takes_device(command):
         return job, []
     reserved = SCHEDULERS[job.scheduler].reservation(job)
+    # A sweep may vary --device, but all tasks of an array share one reservation.
     devices = {gpus.given_device([*command, *task]) for task in job.tasks or [[]]}
     notes = []
     # Only if the user has said nothing about GPUs. Whole nodes bring theirs, and an explicit
@@ -326,6 +336,7 @@ def _with_cores(job: BatchJob, notes: list[str]) -> tuple[BatchJob, list[str]]:
         return job, [*notes, gpus.ONE_CORE_NOTICE]
     cpus = round(gpus.CORES_PER_GPU * gpus_per_rank * job.ranks_per_node)
     options = " ".join([*job.more, job.select])
+    # Cores may also be chosen by --sbatch or --select; `cpu=` is that of --tres-per-task.
     has_chosen = re.search(r"(--cpus-per-gpu|--mincpus|\bncpus|\bcpu)[= :]", options)
     if job.cpus_per_rank or has_chosen or os.environ.get("SBATCH_CPUS_PER_GPU"):
         return job, notes
@@ -366,7 +377,8 @@ def _submit(args: SubmitOptions, words: list[str]) -> int:
             "submit from another folder"
         )
     if args.dry_run:
-        # Warnings, and the note on cores that the script requests although the user has not.
+        # Most notes describe a job that is queued. A dry run shows only warnings, and the note on
+        # cores that the script requests although the user has not.
         for note in submission.notes:
             if note.startswith("warning:") or "--cpus-per-rank" in note:
                 _say(note)
@@ -443,7 +455,11 @@ def _check_combination(args: SubmitOptions) -> None:
 
 
 def _print(script: str) -> None:
-    """Print the script on stdout; in UTF-8 if the terminal's encoding lacks a character."""
+    """Print the script on stdout; in UTF-8 if the terminal's encoding lacks a character.
+
+    The output is often redirected and submitted, so a replaced character would change a path. UTF-8
+    gives the same bytes as the file that `_writing_script` writes.
+    """
     try:
         sys.stdout.write(script)
     except UnicodeEncodeError:
@@ -451,7 +467,10 @@ def _print(script: str) -> None:
 
 
 def _say(text: str) -> None:
-    """Print one line on stderr."""
+    """Print one line on stderr.
+
+    stdout is kept for the script of --dry-run, and for the job's number and log.
+    """
     print(f"hpcai.submit: {text}", file=sys.stderr, flush=True)
 
 
@@ -466,8 +485,16 @@ def _job(
 
     Paths are absolute, except in training options, so the script can be submitted again from any
     folder.
+
+    Args:
+        words: the options of training, or the program's command line.
+        folder: for the script and the logs.
+        elastic: the trainer's --elastic, which limits the choice of launcher. None for a program,
+            whose script reads HPCAI_ELASTIC instead.
+        tasks: the further flags of each task of a sweep; empty for a single job.
     """
     scheduler = SCHEDULERS[args.scheduler]
+    # abspath resolves a final "..", and the root directory has no name.
     default_name = scheduler.job_name(os.path.basename(os.path.abspath(folder)) or "hpcai")
     job = BatchJob(
         name=default_name if args.name is None else args.name,
@@ -487,6 +514,7 @@ def _job(
         site=_site(args.site),
         arguments=words,
         tasks=tasks,
+        # --sbatch or --qsub: each option is named after the command that it serves.
         more=list(getattr(args, scheduler.command)),
         max_parallel=args.max_parallel,
         scheduler=args.scheduler,
@@ -528,6 +556,7 @@ def _writing_script(path: Path, text: str) -> Iterator[Path]:
 
     Replacing an earlier script is safe, since the scheduler keeps its own copy of a queued one.
     """
+    # Innermost first, the order in which rmdir can remove them.
     new_folders = [folder for folder in path.parents if not folder.exists()]
     previous_script = path.read_bytes() if path.is_file() else None
     path.parent.mkdir(parents=True, exist_ok=True)

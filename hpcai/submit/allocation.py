@@ -68,6 +68,8 @@ def variables_for_new_job(given: Mapping[str, str] = os.environ) -> dict[str, st
     memory and GPUs, and a requeue could hit the outer job's array task.
     """
     job = batch_job(given).id
+    # Outside a job, SLURM_* and the like are the user's own settings, and stay. Only the ties to a
+    # launcher go.
     variables = launcher.without(OF_OUTER_JOB if job else launcher.RANK_VARIABLES, given)
     if job and job in variables.get("TMPDIR", ""):  # the folder ends with that job
         del variables["TMPDIR"]
@@ -89,6 +91,8 @@ def per_node(text: str) -> list[int]:
     >>> per_node("4(x2),3")
     [4, 4, 3]
     """
+    # No entry may be 0, since `of_slurm` divides by it. The digits are limited, so that a garbled
+    # variable cannot make a list of any length.
     entries = re.findall(r"(?:^|,)([1-9][0-9]{0,8})(?:\(x([0-9]{1,7})\))?(?=,|$)", text)
     return [int(number) for number, repeats in entries for _ in range(int(repeats or 1))]
 
@@ -118,11 +122,13 @@ def of_slurm(variables: Mapping[str, str], seen: Processors) -> Allocation:
     # The launcher takes one share for all nodes, so the share must fit the tightest node.
     cpus_per_rank = min(node_cpus // ranks for node_cpus, ranks in zip(cpus, tasks, strict=True))
     cpus_per_rank = count(variables.get("SLURM_CPUS_PER_TASK")) or cpus_per_rank
+    # In hardware threads, the unit of `seen`, whichever unit Slurm counts.
     held_threads = cpus[0] // cpus_per_core * threads_per_core
     whole_nodes = held_threads > WHOLE_NODE * seen.machine_cpus
     return Allocation(
         tasks=tasks,
         nodes=nodes,
+        # Never more cores than the script sees, whatever Slurm's variables say.
         cores_per_rank=min(cpus_per_rank // cpus_per_core, seen.cores // tasks[0]),
         owns_visible_cpus=held_threads >= seen.visible_cpus,
         reservation=_slurm_gpus(variables, tasks, whole_nodes),
@@ -171,6 +177,7 @@ def of_pbs(
         is_minimum: whether hpcai.submit has chosen the cores, and not the user. That default must
             not keep ranks from using all cores of a whole node.
     """
+    # There is no $PBS_NODEFILE, as outside a job.
     if not tasks:
         return Allocation()
     # A chunk is PBS's unit of resources. Only the first kind is read: `seen` is of the first node.

@@ -22,6 +22,8 @@ def check(label: str, text: str) -> None:
     quoting prevents that, so such a text is refused.
     """
     for character in text:
+        # Cc are control characters. Cs are surrogates, which stand for the bytes of a file name
+        # that is not UTF-8. U+2028 and U+2029 are the line ends of Unicode.
         if unicodedata.category(character) in ("Cc", "Cs") or character in "\u2028\u2029":
             raise UsageError(
                 f"{label} has {character!r} in it, which a batch script cannot hold; take it out: "

@@ -72,6 +72,7 @@ def check_flags(arguments: Sequence[str]) -> None:
     The script appends --resume auto, which would override the user's value in silence. The words
     are searched because parsed options cannot tell a given --resume never from the default.
     """
+    # The "" gives the last word a pair too.
     for word, following in itertools.pairwise([*arguments, ""]):
         name, _, value = word.partition("=")
         if name == "--resume" and (value or following) != "auto":
@@ -108,7 +109,10 @@ def check_sbatch_options(options: Sequence[str]) -> None:
 
 
 def check_launcher(options: Options, launcher: str) -> None:
-    """Raise UsageError for a launcher that ends all ranks when one fails, if the run is elastic."""
+    """Raise UsageError for a launcher that ends all ranks when one fails, if the run is elastic.
+
+    An elastic run goes on with the surviving ranks. auto passes, since job.sh then takes mpirun.
+    """
     if options.elastic != "never" and launcher not in ("auto", "mpirun"):
         program = launcher.partition("-")[0]
         raise UsageError(
@@ -144,6 +148,7 @@ def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
     for folder in [*folders, *(path.parent for path in output_files)]:
         _require_writable(folder)
     timing = walltime.measured(options, ranks)
+    # Only this run's own steps are done already; a similar run merely lends its step time.
     resumes = timing is not None and timing.folder == Path(str(options.run_dir))
     return walltime.check(time, lead_s, timing, total_steps(options, dataset), resumes)
 
@@ -155,6 +160,7 @@ def program_name(command: Sequence[str]) -> str:
         site.sh may give the job another environment.
     """
     first_word = command[0]
+    # The job runs the command on every rank, so each rank would start a launcher of its own.
     if Path(first_word).name in ("mpirun", "mpiexec", "srun"):
         raise UsageError(
             f"expected a program after --, got the launcher {first_word!r}; the job adds it, so "
@@ -165,6 +171,7 @@ def program_name(command: Sequence[str]) -> str:
     if is_python and len(command) > 1 and (command[1] == "-m" or command[1].endswith(".py")):
         return program_name(command[1:])
     module, arguments = module_of(command)
+    # module_of turns `hpcai COMMAND` into the module of a known command, so this one is unknown.
     if module == "hpcai":
         word = arguments[0] if arguments else ""
         hint = did_you_mean(word, COMMANDS)
@@ -184,6 +191,7 @@ def program_name(command: Sequence[str]) -> str:
             hint = did_you_mean(name, commands)
             raise UsageError(f"expected a command of hpcai after -m, got {module}{hint}")
         return module
+    # The job's Python runs a FILE.py, which therefore need not be executable or on PATH.
     exists = os.path.isfile(first_word) if first_word.endswith(".py") else shutil.which(first_word)
     if not exists:
         raise UsageError(
@@ -213,6 +221,7 @@ def check_torch_program(command: Sequence[str], site: str, is_resume_check: bool
             )
         words = [] if options.is_module else options.program
         prefers_command = options.no_python
+    # A module is not looked for, since site.sh may give the job another environment.
     if not words or words[0] == "-m":
         return []
     name = words[0]
@@ -223,6 +232,8 @@ def check_torch_program(command: Sequence[str], site: str, is_resume_check: bool
         is_file = os.sep in name or name.endswith((".py", ".pyc", ".pyz", ".zip"))
         # site.sh, or a Python that the command names, may bring commands that are not found here.
         has_other_environment = command[0] != "-m" or _has_commands(site)
+        # Refuse only what fails on every node: a file that is here but cannot be run, or a command
+        # that nothing could add to PATH.
         if os.path.isfile(name) or not (is_file or has_other_environment):
             raise
         return [f"warning: the job will fail unless its nodes differ from this one: {error}"]
@@ -242,8 +253,10 @@ def program_warnings(command: Sequence[str], ranks: int, has_pattern: bool = Fal
     time limit. A search of one file's text can be wrong, so these are only warnings.
     """
     module, _ = module_of(command)
+    # hpcai's own commands connect their ranks; the warnings are for a user's program.
     if module.partition(".")[0] == "hpcai":
         return []
+    # FILE.py is the first word, or the second after `python`. A later one is an argument.
     scripts = [word for word in command[:2] if word.endswith(".py")]
     if module:
         stem = module.replace(".", "/")
@@ -293,6 +306,7 @@ def data(options: Options) -> Dataset | None:
             raise UsageError(f"--data {options.data}: expected a folder, but there is no {place}")
         return None
     try:
+        # A user's own function (module:function) has no files whose size could be known.
         files = [] if own_name.is_own(options.data) else sources.files(options.data, data_dir)
         if sum(path.stat().st_size for path in files) > SMALL_BYTES:
             return None
@@ -305,6 +319,7 @@ def total_steps(options: Options, dataset: Dataset | None) -> int | None:
     """Return the steps of a whole run; None if they depend on the data and `dataset` is None."""
     limits = [] if options.steps is None else [options.steps]
     per_epoch = sharding.steps_per_epoch(dataset.train_samples, options.batch) if dataset else None
+    # With both --steps and --epochs, training ends at whichever comes first.
     if options.epochs and per_epoch:
         limits.append(options.epochs * per_epoch)
     return min(limits, default=None)

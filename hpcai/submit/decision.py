@@ -295,8 +295,10 @@ def decide(end: JobEnd) -> Decision:
     Decision(action='requeue', code=85, reason='the program ended with 85')
     """
     words = end._asdict() | {"work": WORK.get(end.kind, "the program")}
+    # The last rule always applies.
     rule = next(rule for rule in RULES if rule.applies(end))
     reason = rule.reason.format(**words)
+    # Obstacles concern only another allocation, so they never block a retry or a finish.
     if rule.action == "requeue":
         obstacle = next((rule for rule in OBSTACLES if rule.applies(end)), None)
         if obstacle is None:

@@ -43,6 +43,8 @@ def seconds(text: str, flag: str = "--time") -> int:
 def slurm_time(amount_s: float) -> str:
     """Format seconds as H:M:S, rounded up.
 
+    Hours are not carried into days, since PBS's walltime gets this text too.
+
     >>> slurm_time(3725)
     '1:02:05'
     """

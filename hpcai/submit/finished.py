@@ -55,6 +55,7 @@ def finished(options: Options) -> bool:
             raise
         return False
 
+    # `recorded` has the options of the run that wrote the summary, and `options` this job's.
     def are_unchanged(names: Sequence[str]) -> bool:
         return all(recorded.get(name) == getattr(options, name) for name in names)
 
@@ -65,6 +66,7 @@ def finished(options: Options) -> bool:
     # More epochs do not continue a run that has stopped early; only another stopping rule does.
     if "stopped_early" in summary and are_unchanged(("validation", "patience")):
         return True
+    # Only --epochs makes the number of steps depend on the data, which is slow to read.
     dataset = checks.data(options) if options.epochs else None
     total = checks.total_steps(options, dataset)
     if total is None:

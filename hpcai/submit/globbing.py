@@ -52,6 +52,7 @@ def within(seconds: float) -> Iterator[None]:
         yield
         return
     handler = signal.signal(signal.SIGALRM, interrupt)
+    # A process has only one such timer, so a timer of the caller is put back afterward.
     outer_timer = signal.setitimer(signal.ITIMER_REAL, seconds)
     try:
         yield
@@ -65,6 +66,7 @@ def expand(pattern: str) -> Iterator[Path]:
     """Yield the paths that match; those without a wildcard at their end may not exist."""
     path = Path(pattern)
     for match in _expand(Path(path.anchor), path.parts[bool(path.anchor) :], set()):
+        # As in bash, a final slash matches only directories. Path has dropped that slash.
         if not pattern.endswith("/") or match.is_dir():
             yield match
 
@@ -79,6 +81,7 @@ def _expand(folder: Path, parts: Sequence[str], entered: set[tuple[str, int]]) -
         yield folder
         return
     first, *rest = parts
+    # A plain name needs no listing, which is slow in a large directory, or may be forbidden.
     if not glob.has_magic(first):
         yield from _expand(folder / first, rest, entered)
         return
@@ -102,12 +105,16 @@ def _expand(folder: Path, parts: Sequence[str], entered: set[tuple[str, int]]) -
             # A link back to the project would make the pattern match its other runs.
             if not Path(place[0]).is_relative_to(os.path.realpath(path)):
                 yield from _expand(path, parts, entered)
+        # A final ** matches files too.
         elif not rest:
             yield path
 
 
 def files_below(path: Path) -> Iterator[Path]:
-    """Yield the path itself if it is no directory, and else all files below it."""
+    """Yield the path itself if it is no directory, and else all files below it.
+
+    A checkpoint may be one file or a directory, and callers treat both alike.
+    """
     if not _is_folder(path):
         yield path
         return

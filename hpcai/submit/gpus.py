@@ -57,6 +57,7 @@ def among_resources(resources: str) -> int | None:
     >>> among_resources("cpu=2,gres/gpu:a100=2"), among_resources("nvme:100")
     (2, None)
     """
+    # --gres says gpu. A list of trackable resources says gres/gpu or gres:gpu.
     entries = [entry for entry in resources.split(",") if re.match(r"(gres[/:])?gpu\b", entry)]
     return total(",".join(entries)) if entries else None
 
@@ -70,8 +71,10 @@ def takes_device(command: Sequence[str]) -> bool:
     if module not in MODULES:
         return False
     given = _given_options(command)
+    # A user who gives --device shows that it applies, even to a model of their own.
     if "device" in given or "model" not in given:
         return True
+    # Imported late, since this runs at the start of every allocation, and most do not need it.
     from hpcai.train.options import own_name
 
     return not own_name.is_own(given["model"])
@@ -95,6 +98,7 @@ def _given_options(command: Sequence[str]) -> dict[str, Any]:
     """
     module, words = module_of(command)
     given: dict[str, str] = {}
+    # These variables are the trainer's. They are read first, so that flags override them.
     if module == "hpcai.train":
         variables = {
             name: os.environ.get(f"HPCAI_{name.upper()}") for name in ("config", "device", "model")
@@ -111,6 +115,7 @@ def _given_options(command: Sequence[str]) -> dict[str, Any]:
     from hpcai.train.options import parser
     from hpcai.train.options.options import Options
 
+    # A command such as --help computes on no device.
     if parser.only_prints(words):
         return {}
     values, _ = parser.collect(Options, words, given)

@@ -77,8 +77,10 @@ def is_pals(library: str, mpiexec: str) -> bool:
 
     The launcher's name does not tell, since MPICH's is called mpiexec too.
     """
+    # Open MPI needs its own mpirun, even where the mpiexec on PATH is that of PALS.
     if "Open MPI" in library or not mpiexec:
         return False
+    # Cray's MPI has no launcher of its own, so its mpiexec is taken for PALS wherever it lies.
     return is_cray(library) or re.search(r"[/-]pals[/-]", mpiexec) is not None
 
 
@@ -99,6 +101,7 @@ def for_slurm(library: str, offered: Sequence[str], default: str, has_mpirun: bo
     elif "Open MPI" in library:
         supported = ["pmix"]
     elif re.search(r"--with-pmix(?!=no)|--with-pmi=pmix", library):
+        # MPICH's version text has its configure options. Other builds fail under PMIx.
         supported = ["pmix", "pmi2"]
     else:
         supported = ["pmi2"]
@@ -161,10 +164,12 @@ def _srun(facts: JobFacts, plugin: str) -> LaunchPlan:
             # makes --cpus-per-task count cores on every site
             command.append("--threads-per-core=1")
     ranks = max(facts.allocation.tasks, default=0)
-    # Only on a full node: on a partly used one, blocks would leave a socket idle.
+    # Only on a full node: on a partly used one, blocks would leave a socket idle. Two ranks cannot
+    # be interleaved, so their order does not matter.
     fills_node = ranks > 2 and ranks * cores == facts.processors.cores
     if fills_node and "SLURM_DISTRIBUTION" not in facts.variables:
-        # else consecutive ranks would lie on different sockets; an option of the user wins
+        # By default consecutive ranks lie on different sockets, so a subgroup's sums cross between
+        # them. A variable, so that the user's --distribution wins.
         variables["SLURM_DISTRIBUTION"] = "block:block"
     command.append("--cpu-bind=cores")
     return LaunchPlan(command, variables)
@@ -204,6 +209,7 @@ def _without_gpu_binding(facts: JobFacts) -> dict[str, str | None]:
     A rank picks its GPU by its local rank, and maps the memory of the others.
     """
     hidden = []
+    # With SLURM_NTASKS, srun does not need the ranks per GPU to count its ranks.
     if facts.variables.get("SLURM_NTASKS"):
         hidden.append("SLURM_NTASKS_PER_GPU")  # it also makes the srun of mpirun fail
     if facts.variables.get("SLURM_GPUS_PER_TASK"):  # with --gpu-bind=none, 22.05 would show no GPU
@@ -212,7 +218,10 @@ def _without_gpu_binding(facts: JobFacts) -> dict[str, str | None]:
 
 
 def _mpirun(facts: JobFacts, _plugin: str) -> LaunchPlan:
-    """Return mpirun's command, for Open MPI or for Hydra."""
+    """Return mpirun's command, for Open MPI or for Hydra.
+
+    Only srun has plugins; `_plugin` gives all rows of _LAUNCHERS one signature.
+    """
     allocation = facts.allocation
     cores = allocation.cores_per_rank
     notes = []
@@ -256,6 +265,7 @@ def _open_mpi_options(facts: JobFacts, cores: int) -> list[str]:
         # Without PBS's library Open MPI starts its daemons by ssh, which passes no variables on.
         names = {name for name in facts.variables if name.startswith(PASSED_VARIABLES)}
         for name in sorted(names.union(filter(str.isidentifier, facts.of_site))):
+            # This node's GPUs and paths would be wrong on the other nodes.
             if not name.endswith("_VISIBLE_DEVICES") and name not in OF_THIS_NODE:
                 options += ["-x", name]
     # "none" must be said, since Open MPI binds by default.
@@ -265,6 +275,7 @@ def _open_mpi_options(facts: JobFacts, cores: int) -> list[str]:
         # ppr puts equally many ranks on each node. Uneven nodes are filled by their slots instead.
         mapping = f"ppr:{ranks_per_node}:node" if ranks_per_node else "slot"
         options += ["--map-by", f"{mapping}:PE={cores}" if cores else mapping]
+        # Unlike ppr, a mapping by slot does not tell the number of ranks.
         if not ranks_per_node:
             options += ["-n", str(sum(tasks))]
     if facts.elastic != "never" and ulfm.is_offered_by(facts.library):  # else training says why not
@@ -294,6 +305,7 @@ def _gpus_of_daemons(facts: JobFacts) -> dict[str, str | None]:
     """
     variables = facts.variables
     gpus_on_node = count(variables.get("SLURM_GPUS_ON_NODE"))
+    # On a single node mpirun starts the ranks itself, without srun.
     if facts.allocation.nodes == 1 or not gpus_on_node:
         return {}
     changes: dict[str, str | None] = {}
@@ -303,6 +315,7 @@ def _gpus_of_daemons(facts: JobFacts) -> dict[str, str | None]:
         *facts.options,
     ]
     is_hydra = "Open MPI" not in facts.library
+    # Only if srun starts the daemons, and so sets each node's own list; ssh and rsh set none.
     if is_hydra and not re.search("[sr]sh", " ".join(agents)):
         changes["CUDA_VISIBLE_DEVICES"] = None  # Hydra would copy this node's list to the others
 
@@ -310,6 +323,8 @@ def _gpus_of_daemons(facts: JobFacts) -> dict[str, str | None]:
     gpus_per_task = count(variables.get("SLURM_GPUS_PER_TASK", "").rpartition(":")[2])
     gpus_per_job = gpus_per_task * count(variables.get("SLURM_NTASKS"))
     gpus_per_job = gpus_per_job or count(variables.get("SLURM_GPUS", "").rpartition(":")[2])
+    # One number for each node fits only if all nodes have equally many ranks. Otherwise the daemons
+    # ask for the job's total.
     if gpus_per_task and len(set(facts.allocation.tasks)) <= 1:
         changes["SLURM_GPUS_PER_NODE"] = str(gpus_on_node)
     elif gpus_per_job:
@@ -323,9 +338,11 @@ def _pals(facts: JobFacts, _plugin: str) -> LaunchPlan:
     # By default PALS runs a copy of the executable, and a copy of Python finds no environment.
     command = ["mpiexec", *_counts(facts, "--ppn"), "--no-transfer"]
     cores = facts.allocation.cores_per_rank
+    # The user binds, or changes the number of ranks, which makes the computed share wrong.
     has_option = _has_option(facts, "cpu-bind", "n", "np", "ppn")
     is_bound = has_option or facts.variables.get("PALS_CPU_BIND")
     if cores and not is_bound:
+        # The depth is PALS's word for the CPUs of each rank.
         if not _has_option(facts, "d", "depth"):
             command += ["--depth", str(cores)]
         command += ["--cpu-bind", "depth"]

@@ -50,6 +50,7 @@ def mpirun_of(library: Path, version: str) -> Path | None:
     suffix = "openmpi" if "Open MPI" in version else "mpich"  # Debian has both in /usr/bin
     # The library lies in PREFIX/lib, or one level deeper, as in Debian's /usr/lib/x86_64-linux-gnu.
     for prefix in library.resolve().parents[1:3]:
+        # The suffix comes first, since Debian's plain mpirun may be that of the other MPI.
         for name in (f"mpirun.{suffix}", "mpirun"):
             if os.access(prefix / "bin" / name, os.X_OK):
                 return prefix / "bin" / name
@@ -77,6 +78,7 @@ def _executable(command: Sequence[str]) -> str:
 def _output(*command: str) -> str:
     """Return a command's stdout, or "" if it is missing or hangs: a probe must not stop the job."""
     with contextlib.suppress(OSError, subprocess.TimeoutExpired):
+        # Empty input, so that a launcher cannot read the job's stdin or wait for it.
         done = subprocess.run(command, input=b"", capture_output=True, timeout=60, check=False)
         return os.fsdecode(done.stdout)
     return ""
@@ -96,6 +98,7 @@ def version(command: Sequence[str]) -> str:
             return "CRAY MPICH"
         return "Open MPI" if re.search(r"\.so\.[2-9]0\b", library.name) else "MPICH"
     try:
+        # The text may end with NUL, which a variable of bash cannot hold.
         return str(of_python.before_start().Get_library_version()).strip("\0")
     except (ImportError, RuntimeError) as error:
         raise SystemExit(library_search.absent(str(error))) from None

@@ -23,6 +23,7 @@ class LogPrinter:
     """Prints new lines of the tasks' logs, each after its task's number if there are several."""
 
     def __init__(self, logs: Sequence[Path]) -> None:
+        # The bytes of each log that are printed. The order of the logs gives the tasks' numbers.
         self._offsets = dict.fromkeys(logs, 0)
 
     def print_new(self) -> None:
@@ -70,6 +71,7 @@ def _print_new(log: Path, start: int, prefix: str) -> int:
             for line in complete.decode("utf-8", "replace").removesuffix("\n").split("\n"):
                 print(f"{prefix}{line}", flush=True)
         start += len(complete)
+        # A short read has reached the end. Another would return the same incomplete line for ever.
         if len(new_bytes) < READ_BYTES:
             break
     return start
@@ -79,6 +81,7 @@ def _read(log: Path, start: int) -> bytes:
     """Return up to READ_BYTES of the log from `start`; nothing of a pipe, which may block."""
     try:
         # A log does not exist until its job starts, so a failure only means "nothing yet".
+        # O_NONBLOCK, since even opening a named pipe waits for a writer.
         handle = os.open(log, os.O_RDONLY | os.O_NONBLOCK)
     except OSError:
         return b""

@@ -44,6 +44,7 @@ def of_task(job: BatchJob, task: int) -> BatchJob:
                 f"{value!r} would not stay text; hpcai quotes it itself"
             )
 
+    # One pass, so that a value that looks like a placeholder is not replaced in turn.
     def filled(text: str, escape: Callable[[str], str] = str) -> str:
         return names.sub(lambda name: escape(values[name[0]]), text)
 
@@ -67,8 +68,10 @@ def _ends_in_quotes(line: str) -> bool:
 
 def _check_save_command(line: str) -> None:
     """Refuse a line whose fault would only show at the time limit. Raises: UsageError."""
+    # Only --restart-args gets the path filled in; here the placeholder would stay text.
     if PLACEHOLDER in line:
         raise UsageError(f"expected {PLACEHOLDER} in --restart-args, got it in --save-command")
+    # -n only parses the line, and runs nothing.
     syntax = subprocess.run(["bash", "-n", "-c", line], capture_output=True, check=False)
     if syntax.returncode or not line.strip():
         raise UsageError(f"--save-command: expected a line of bash, got {line!r}; correct it")
@@ -91,6 +94,7 @@ def check(job: BatchJob) -> list[str]:
             f"{job.checkpoints!r}; put {{task}} into it, or {{OPTION}} for each swept option"
         )
     notes = []
+    # Single quotes protect the *, but also keep the shell from expanding $NAME.
     if re.search(r"\$[{A-Za-z_]", job.checkpoints):
         notes.append(
             f"warning: --checkpoints {job.checkpoints!r} keeps its $ as text, so it may match "
@@ -103,6 +107,8 @@ def check(job: BatchJob) -> list[str]:
             "your shell has expanded a *, put the pattern in quotes"
         )
     if not any(PLACEHOLDER in word for word in job.restart_args):
+        # After a task's values are filled in, a remaining {NAME} is probably a misspelled
+        # placeholder.
         words = (of_task(job, 0) if job.tasks else job).restart_args
         unknown = re.search(r"\{\w*\}", " ".join(words))
         cause = f"warning: {unknown[0]} in --restart-args stays text, so " if unknown else ""
@@ -116,6 +122,7 @@ def check(job: BatchJob) -> list[str]:
             for task, flags in zip(tasks or [job], job.tasks or [()], strict=True):
                 notes += _about_existing(task, [*task.arguments, *flags])
     except TimeoutError as error:
+        # Only a warning, since the job has more time for its own search.
         notes.append(f"warning: {error}")
     return notes
 

@@ -57,6 +57,7 @@ def check(job: BatchJob) -> None:
             raise UsageError(
                 f"--qsub={option!r}: {flag} is set by the script itself; {RESERVED_OPTIONS[flag]}"
             )
+        # -l and -W take lists of NAME=VALUE, in which a reserved name may stand anywhere.
         names = re.findall(r"(?:^|,)\s*(\w+)=", value) if flag in ("-l", "-W") else []
         for name in names:
             if name in RESERVED_RESOURCES:
@@ -83,6 +84,7 @@ def check(job: BatchJob) -> None:
             raise UsageError(
                 f"expected --{flag}-per-rank or --select {name}=, got both; leave one out"
             )
+        # `reservation` and the job compute with these numbers.
         if name in chunk and not chunk[name].isdecimal():
             raise UsageError(f"--select: expected an integer for {name}, got {chunk[name]!r}")
 
@@ -169,6 +171,8 @@ def directives(job: BatchJob, requeues: bool) -> list[str]:
         options.append(f"-q {_quote('--partition', job.partition)}")
     if job.account is not None:
         options.append(f"-A {_quote('--account', job.account)}")
+    # Only for a folder that needs no quotes. The log does not depend on -o (see `setup`), so
+    # another name is no reason to refuse the job.
     if job.folder and re.fullmatch(r"[\w./+=,-]+", job.folder, re.ASCII):
         options.append(f"-o {job.folder}/")  # for PBS's own messages; else they go where qsub ran
     # One stream of output; bash whatever the login shell is; and the user's environment, which
@@ -206,8 +210,10 @@ def setup(job: BatchJob) -> list[str]:
     lines = [
         f"walltime_s={durations.seconds(job.time)}",
         f"signal_seconds={job.signal_seconds}",
+        # The first job's number, without index and server, names the log of the whole run.
         "first_job=${HPCAI_FIRST_JOB:-${PBS_JOBID%%[.[]*}}",
     ]
+    # Tells the job that ncpus is hpcai's default, and no limit that the user has chosen.
     if job.min_cpus:
         lines.append(f"min_cpus={job.min_cpus}")
     if job.tasks:
@@ -225,13 +231,17 @@ def setup(job: BatchJob) -> list[str]:
         f"log={folder}/pbs-{log_name}.log",
         'if [[ -n $PBS_JOBID ]]; then cd "$PBS_O_WORKDIR" && exec >>"$log" 2>&1 || exit 1; fi',
     ]
+    # With ompthreads in --select, the variable holds the user's own choice.
     if "ompthreads" not in _chunk(job):
         lines.append("unset OMP_NUM_THREADS # PBS gives each rank the threads of a whole node")
     return lines
 
 
 def choose_launcher(host: HostFacts, variables: Mapping[str, str]) -> str:
-    """Return the launcher that "auto" means for the job's MPI library."""
+    """Return the launcher that "auto" means for the job's MPI library.
+
+    `variables` is unused; schedulers.py calls Slurm's function with the same arguments.
+    """
     return "pals" if launchers.is_pals(host.library, host.mpiexec) else "mpirun"
 
 
@@ -243,6 +253,7 @@ def granted(
     # Sites with PALS, such as ALCF, are taken to give whole nodes whatever ncpus says.
     whole_nodes = launcher == "pals"
     found = allocation.of_pbs(tasks, host.select, seen, whole_nodes, bool(host.min_cpus))
+    # Never None, by which launchers.py recognizes Slurm.
     return found._replace(hostfile=variables.get("PBS_NODEFILE", ""))
 
 
@@ -252,6 +263,7 @@ def resubmit_flags(report: LaunchReport, variables: Mapping[str, str]) -> list[s
     The next job is submitted from a copy of the script, which lacks those options.
     """
     attributes = dict(re.findall(r"^ +(\S+) = (.*)$", report.account, re.MULTILINE))
+    # -V passes on the environment, by which the new job learns of the first job and the restarts.
     flags = ["-V"]
     for name in ("select", "place", "walltime", "filesystems"):
         if value := attributes.get(f"Resource_List.{name}"):
@@ -270,6 +282,7 @@ def enqueue(path: Path) -> tuple[str, str]:
     Raises: UsageError if PBS refuses it.
     """
     process = subprocess.run(
+        # Absolute, since qsub would take a folder whose name begins with a dash for an option.
         ["qsub", str(path.absolute())],
         env=allocation.variables_for_new_job(),
         capture_output=True,
@@ -311,6 +324,7 @@ def follow(number: str, logs: Sequence[Path], job_id: str) -> int:
                 continue
             # A job names its successor before it ends, so this is read after the query.
             job_in_status, code = status_of(log)
+            # The run goes on in another job, which is followed from now on.
             if job_in_status and _without_server(job_in_status) != _without_server(job):
                 newest_job_by_log[log] = job_in_status
             elif _without_server(job_in_status) == _without_server(job) and code is not None:
@@ -325,10 +339,12 @@ def follow(number: str, logs: Sequence[Path], job_id: str) -> int:
         code = exit_code_by_log.get(log)
         if code is None:
             result = f"no result from PBS; see the log and qstat -x -f '{job}'"
+            # An unknown result counts as a failure, so that `--follow && next` does not go on.
             exit_codes.append(1)
         else:
             result = f"exit code {code}"
             exit_codes.append(code)
+        # A sweep may have thousands of tasks, so only the failed ones are named.
         if code != 0 or len(logs) == 1:
             print(f"hpcai.submit: job {job}: {result}", file=sys.stderr, flush=True)
     return max(exit_codes)

@@ -41,7 +41,11 @@ def statements(
     variables: Mapping[str, str],
     seen: allocation.Processors,
 ) -> Iterator[AnswerLine]:
-    """Yield the answer. Raises: UsageError if the job cannot run as it was asked for."""
+    """Yield the answer. Raises: UsageError if the job cannot run as it was asked for.
+
+    `command` is what the ranks will run, `variables` the job's environment, and `seen` has the
+    processors of its first node.
+    """
     schedulers.check_launcher(args.launcher, args.scheduler)
     scheduler = schedulers.SCHEDULERS[args.scheduler]
     launcher = args.launcher
@@ -70,6 +74,7 @@ def statements(
         if reserved is not None:
             device_flags = gpus.device_flags(given_device, reserved)
             notes += gpus.warnings(given_device, reserved)
+        # Where the device is known, GPUs count only if the ranks will compute on them.
         has_gpus = "cuda" in (given_device, *device_flags) or (has_gpus and given_device == "auto")
 
     if has_gpus and job_allocation.cores_per_rank == 1:
@@ -112,6 +117,7 @@ def _mpirun_for(command: Sequence[str], args: HostFacts, path: str) -> tuple[str
         # Python's mpirun is first on PATH only through the script, so prefer the user's.
         if own is None and is_pythons:
             return shutil.which("mpirun", path=users_path) or "mpirun", []
+        # No better one is known, or the one on PATH is already the library's own.
         if own is None or (args.mpirun and own.samefile(args.mpirun)):
             return "mpirun", []
         # One that the user has chosen, such as a site's wrapper, stays unless it cannot be right.

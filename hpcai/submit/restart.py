@@ -37,6 +37,15 @@ class Restarts:
         arguments: Sequence[str],
         has_ended: bool,
     ) -> None:
+        """Read the record, and search for the checkpoints.
+
+        Args:
+            job_file: the path of the job's record, which tells this job from earlier ones.
+            checkpoints: the pattern of --checkpoints.
+            command_digest: of the program's command line, to warn if another experiment continues.
+            arguments: the words of --restart-args.
+            has_ended: whether the program has only just ended, so that file times are its own.
+        """
         self._log_dir = os.path.dirname(job_file)
         self._pattern = checkpoints
         self._arguments = arguments
@@ -100,6 +109,7 @@ class Restarts:
         # Without the placeholder the program picks its checkpoint itself, and would pick the same.
         if not any(PLACEHOLDER in word for word in self._arguments):
             why_not = f"--restart-args has no {PLACEHOLDER}. {advice}"
+        # Several checkpoints have failed, so the advice to move one away would mislead.
         elif record.fallbacks and (record.fallbacks >= MAX_FALLBACKS or not self._may_go_back()):
             why_not = "from the newer ones too. See its error above, and check --restart-args"
         elif not self._may_go_back():
@@ -135,6 +145,8 @@ class Restarts:
                 yield from self._tell_of_newest()
             self._write(self._record._replace(is_running=False))
         except OSError as error:
+            # Only a warning: the next search can still order by numbers and times, and an error
+            # would cost the requeue.
             yield say(f"warning: the order of the checkpoints was not recorded: {error}")
 
     def _tell_of_newest(self) -> Iterator[AnswerLine]:

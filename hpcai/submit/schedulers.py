@@ -115,6 +115,7 @@ def check_launcher(launcher: str, scheduler: str) -> None:
     if not is_valid(launcher):
         raise UsageError(f"there is no launcher {launcher}; expected {expected}")
     for name, row in SCHEDULERS.items():
+        # partition drops the plugin of srun-PLUGIN.
         if name != scheduler and row.own_launcher == launcher.partition("-")[0]:
             raise UsageError(
                 f"the launcher {launcher} needs --scheduler {name}, got {scheduler}; "

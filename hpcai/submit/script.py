@@ -60,6 +60,7 @@ def program(job: BatchJob) -> str:
     The job's Python runs a command line that begins with FILE.py or -m.
     Raises: UsageError, as `train`.
     """
+    # Before `_checked`, whose message would call these words options of training.
     for word in job.arguments:
         bash.check("the program's command line", word)
     if job.checkpoints:
@@ -149,13 +150,18 @@ def _script(job: BatchJob, comments: Sequence[str], function: str, requeues: boo
         f"functions=$(trap '' {STOP_SIGNALS}; "
         '"${python[@]}" -m hpcai.submit.job) || exit 1 # hpcai/submit/job.sh',
         'eval "$functions"',
+        # "$@" comes last, so that words after the script's name in sbatch override its options.
         f'{function} "${{options[@]}}" "$@"',
     ]
     return "\n".join(lines) + "\n"
 
 
 def _tasks(job: BatchJob, index: str, is_program: bool) -> list[str]:
-    """Return the lines that give each task of an array its options."""
+    """Return the lines that give each task of an array its options.
+
+    index: the bash expression for the task's index, which differs between schedulers.
+    is_program: whether the arguments are a user's command line, not options of training.
+    """
     if not job.tasks:
         return []
     error = f"error: this script has tasks 0 to {len(job.tasks) - 1}, not '{index}'"
@@ -195,6 +201,7 @@ def _checked(job: BatchJob) -> BatchJob:
 
 def _texts(value: object) -> Iterator[str]:
     """Yield all strings in a value, which may be a string or nested sequences."""
+    # A string is a Sequence of strings too, so it must be tested first.
     if isinstance(value, str):
         yield value
     elif isinstance(value, Sequence):

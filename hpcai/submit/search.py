@@ -141,6 +141,7 @@ class OrderedCheckpoints(NamedTuple):
         series = [one for one in others if one.series == newest.series]
         higher = [one for one in series if one.numbers > newest.numbers]
         later = [one for one in others if one.modified_ns > newest.modified_ns]
+        # With slots, an older checkpoint with a higher number is normal.
         if higher and not self.reuses_names:
             yield (
                 f"{higher[-1].path!r} has a higher number than {newest.path!r}, but a job wrote "
@@ -158,6 +159,7 @@ class OrderedCheckpoints(NamedTuple):
                 "job resumes from it. If that is wrong, cancel the job, and let --checkpoints "
                 f"match only {rival.path!r}"
             )
+        # Only for a checkpoint that the recorded job has seen; any other may be this command's own.
         if record.command not in ("", command) and newest not in self.unseen:
             yield (
                 f"{newest.path!r} is of an unfinished job with another command line, and this job "
@@ -170,6 +172,8 @@ def find(pattern: str, record: PatternRecord, is_witnessed: bool = False) -> Ord
     """Return the checkpoints in their order. Raises: OSError.
 
     is_witnessed: whether the program has only just ended, so that nobody has copied its files.
+
+    Each checkpoint gets a place, a known one from the record. `_in_order` breaks the ties.
     """
     found = matches(pattern)
     # An unchanged checkpoint is not read again. Not strict: a record of 0.7 has no contents.
@@ -189,8 +193,11 @@ def find(pattern: str, record: PatternRecord, is_witnessed: bool = False) -> Ord
     usable = (one for one, place in places.items() if one.version not in record.rejected)
     # The record's newest checkpoint; None if it has since been deleted, overwritten or rejected.
     newest = next((one for one in usable if places[one] == last), None)
+    # The series that are ordered by time, since their numbers name slots.
     by_times = set()
     for series in _by_series(found):
+        # Larger numbers pass for slots only just after a launch, when no copy can have set the
+        # times.
         is_ring = reuses_names or _may_be_slots(series, may_be_many=is_witnessed)
         # Times order slots only if a job wrote them. Otherwise they may be the times of a copy.
         if record.is_running and is_ring:
@@ -224,6 +231,7 @@ def _known_places(
     by_version = {version: place for place, version in enumerate(record.seen)}
     by_content = {content: place for place, content in enumerate(record.contents)}
     by_fingerprint = {_fingerprint(content): place for content, place in by_content.items()}
+    # A series of one has no numbers to tell its versions apart, as with last.pt.
     sizes = Counter(one.series for one in contents)
     newest_rank = _rank_of_name(record.seen[-1]) if record.seen else 0
     places = {}
@@ -255,6 +263,7 @@ def _in_order(
     for series in _by_series(group):
         series.sort(key=lambda one: (one.numbers, one.modified_ns))
         if series[0].series in by_times:
+            # The sort is stable, so numbers still order equal times.
             series.sort(key=lambda one: one.modified_ns)
         times.update(zip(series, sorted(one.modified_ns for one in series), strict=True))
     first_times: dict[str, int] = {}  # a copy is as old as its original
@@ -263,7 +272,9 @@ def _in_order(
 
     def age(one: FoundCheckpoint) -> tuple[object, ...]:
         first_time = first_times[_fingerprint(contents[one])]
-        # Times may be equal. The path comes last, so that every search gives the same order.
+        # A copy sorts beside its original, and after it. Times may be equal, as on a file system
+        # with a coarse clock; then last.pt beats best.pt, and a higher number a lower one. The path
+        # comes last, so that every search gives the same order.
         return first_time, times[one], _rank_of_name(one.path), one.numbers, one.path
 
     return sorted(times, key=age)
@@ -296,6 +307,7 @@ def _may_be_slots(series: Sequence[FoundCheckpoint], may_be_many: bool = True) -
     """
     highest = max(9, len(series)) if may_be_many else 9
     columns = zip(*(one.numbers for one in series), strict=False)
+    # A number that all paths share, such as a date or a seed, tells nothing about slots.
     return all(len(set(column)) == 1 or max(column) <= highest for column in columns)
 
 
@@ -325,10 +337,12 @@ def matches(pattern: str) -> list[FoundCheckpoint]:
     for path in sorted(paths, key=lambda path: (os.path.realpath(path) != str(path), path)):
         # ** may reach restart.py's copies, which must not compete with their originals.
         is_kept_copy = KEPT_PREFIX in str(path) and KEPT_PREFIX not in pattern
+        # A match without files is no checkpoint: an empty directory, or a dangling link.
         if not is_kept_copy and (stats := _file_stats(path)):
             modified_ns = max(stat.st_mtime_ns for stat in stats.values())
             size = sum(stat.st_size for stat in stats.values())
             version = f"{modified_ns} {size} {os.path.realpath(path)}"
+            # Sorted, so that among files of equal size every search fingerprints the same one.
             main_file = max(sorted(stats), key=lambda file: stats[file].st_size)
             one = FoundCheckpoint(str(path), version, str(main_file), stats[main_file].st_mtime_ns)
             by_version.setdefault(version, one)

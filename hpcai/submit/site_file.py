@@ -33,6 +33,7 @@ def problem(path: str) -> str:
             f"expected Unix line ends in {path}, got those of Windows, which bash takes as part of "
             f"each value; run dos2unix on it"
         )
+    # An absent file, or a template with only comments, needs no process of bash.
     if not commands:
         return ""
     # The file may switch extglob on by itself, which a mere check of the syntax does not see.

@@ -35,6 +35,7 @@ GONE_AFTER = 5
 UNREACHABLE_AFTER = 200
 """Following stops after this many failed queries in a row, enough for a controller's restart."""
 
+# As in a shell: 143 is the end by TERM, and 124 the code of timeout(1).
 FAILED = {"CANCELLED": 143, "TIMEOUT": 124}
 """Exit codes by state, for jobs that ended without an exit code; other states give 1."""
 
@@ -104,6 +105,7 @@ def reservation(job: BatchJob) -> gpus.Reservation:
     # Without --exclusive a job shares its nodes, as it does with --exclusive=user or mcs.
     exclusive, _ = options.get("exclusive", ("user", ""))
     shares_nodes = exclusive in ("user", "mcs")
+    # Several options may ask for GPUs, and the largest request tells whether any stay idle.
     return max(requests, default=gpus.Reservation(whole_nodes=not shares_nodes))
 
 
@@ -117,6 +119,7 @@ def _gpus_per_rank(option: str, value: str, job: BatchJob) -> float | None:
         "gres": job.ranks_per_node,
         "tres-per-task": 1,
     }
+    # This option counts ranks for each GPU, the inverse of the others.
     if option == "ntasks-per-gpu":
         return 1 / max(1, gpus.total(value))
     if option not in sharing_ranks:
@@ -130,6 +133,8 @@ def _gpus_per_rank(option: str, value: str, job: BatchJob) -> float | None:
 
 def directives(job: BatchJob, requeues: bool) -> list[str]:
     """Return the #SBATCH lines. Raises: UsageError for a text that they cannot hold."""
+    # A template has no folder, so its log bears the job's name (%x) where it is submitted. With a
+    # folder, --follow and schedulers.sh expect the names below.
     log = "%x-%j.log"
     if job.folder:
         log = bash.log_pattern(job.folder, "slurm-%A_%a.log" if job.tasks else "slurm-%j.log")
@@ -170,6 +175,7 @@ def _value(name: str, value: object) -> str:
 def _quote_option(option: str) -> str:
     """Quote --OPTION=VALUE as one word. In `--mem 4G` the value is a second word."""
     name, space, value = option.partition(" ")
+    # After an = a space belongs to the value, as in --comment=a b.
     words = [name, value.strip()] if space and "=" not in name else [option]
     return " ".join(bash.for_slurm("--sbatch", word) for word in words)
 
@@ -307,11 +313,14 @@ def follow(job: str, logs: Sequence[Path], cluster: str = "") -> int:
     results = _await_end(job, logs, printer, flags)
     for log in logs:
         task = log.stem.removeprefix("slurm-")
+        # `newest != followed` ends the loop at a job that was killed before it left an exit code.
         followed = ""
         newest, code = status_of(log)
         while code is None and newest != followed:  # the task has submitted itself again
             followed = newest
+            # sbatch --parsable has answered JOB or JOB;CLUSTER.
             states = _await_end(newest.partition(";")[0], [log], printer, flags)
+            # The earlier job's exit code only says that it had a successor.
             results.pop(task, None)
             if states:
                 results[task] = next(iter(states.values()))
@@ -364,6 +373,7 @@ def _report(job: str, results: States, tasks: int) -> int:
     lines = [
         f"task {task}: {state}, exit code {codes[task]}"
         for task, (state, _) in results.items()
+        # A single job's state is in the last line.
         if codes[task] and tasks > 1
     ]
     states = sorted({state for state, _ in results.values()})
@@ -396,6 +406,7 @@ def _query(*command: str) -> tuple[str, str]:
             timeout=60,
         )
     except subprocess.TimeoutExpired:
+        # The text on stderr makes `_states` count a failed query, not a forgotten job.
         return "", "timed out"
     except OSError:
         return "", ""
@@ -429,6 +440,7 @@ def _task_ids(job: str, indices: str | None) -> list[str]:
     >>> _task_ids("7", None), _task_ids("7", "0,2-3%2"), _task_ids("7", "1-5:4")
     (['7'], ['7_0', '7_2', '7_3'], ['7_1', '7_5'])
     """
+    # Ranges are FIRST-LAST:STEP. The number after % limits the running tasks, and is no index.
     ranges = re.findall(r"(\d+)(?:-(\d+)(?::([1-9]\d*))?)?", (indices or "").partition("%")[0])
     ids = []
     for first, last, step in ranges:

@@ -80,6 +80,7 @@ def begin(report: LaunchReport, arguments: Sequence[str]) -> Iterator[AnswerLine
         return
     # A record that cannot be written does not stop the job: the exit code alone then decides.
     with contextlib.suppress(OSError):
+        # A server trains nothing, so it has no progress to record.
         if report.kind != "server":
             job_record.write(report.job_file, record.for_new_allocation())
         # --follow would take an old status for this job's result. In a chain of jobs the file names
@@ -131,6 +132,7 @@ def end(report: LaunchReport, arguments: Sequence[str]) -> Iterator[AnswerLine]:
         record = record._replace(
             idle_allocations=max(record.idle_allocations, facts.idle_time_limits)
         )
+        # A record that tells the next allocation nothing would only be litter beside the log.
         if record.is_used:
             job_record.write(report.job_file, record)
         else:
@@ -168,6 +170,7 @@ def facts_of(report: LaunchReport, record: JobRecord, restarts: Restarts | None)
         client=record.client,
         can_resume=record.can_resume,
     )
+    # Only a failure soon after a restart may be the checkpoint's fault.
     if restarts and code and count(report.seconds_run) < AT_ONCE_S:
         checkpoint, failures, why_no_fallback = restarts.failure()
         facts = facts._replace(checkpoint=checkpoint, failures=failures)
@@ -188,6 +191,8 @@ def facts_of(report: LaunchReport, record: JobRecord, restarts: Restarts | None)
         no_progress = BEGAN_ANEW
     else:
         no_progress = restarts.no_progress() if restarts else RAN_IN_VAIN.format(count=idle)
+    # With --checkpoints, a whole allocation without a new one suggests a wrong pattern or too rare
+    # saves, which another would repeat. A client gets more, since a long start may fill a cache.
     max_idle = 1 if restarts else record.max_idle_allocations
     return facts._replace(
         idle_time_limits=idle,
@@ -235,6 +240,7 @@ def _restarts(report: LaunchReport, arguments: Sequence[str]) -> Restarts:
     A slow search must not use up the allocation, or the job would be killed before its requeue.
     """
     least_s, most_s = SEARCH_S
+    # If the remaining time is unknown, the search gets the most.
     left_s = int(report.seconds_left) if report.seconds_left else 2 * most_s
     with globbing.within(min(max(left_s / 2, least_s), most_s)):
         has_ended = report.event == "end"
@@ -262,6 +268,7 @@ def _finish(
             _status_file(report).write_text(f"{report.job} {code}\n")
         if may_mislead:
             job_record.write(report.job_file, record._replace(final_code=code))
+        # After a failure a used record stays, since the scheduler may still requeue the job.
         elif code == 0 or not record.is_used:
             for path in (report.job_file, f"{report.job_file}.pattern"):  # .pattern is 0.7's
                 Path(path).unlink(missing_ok=True)
@@ -275,6 +282,7 @@ def _requeue(report: LaunchReport, decision: Decision) -> Iterator[AnswerLine]:
     """
     scheduler = SCHEDULERS[report.scheduler]
     if report.first_job:
+        # job.sh gives /proc/PID/environ as stdin: NAME=VALUE, separated by NUL.
         entries = (
             entry.partition("=") for entry in os.fsdecode(sys.stdin.buffer.read()).split("\0")
         )
@@ -290,6 +298,7 @@ def _requeue(report: LaunchReport, decision: Decision) -> Iterator[AnswerLine]:
             variables.pop("TMPDIR", None)
         settings = (f"{name}={value}" for name, value in variables.items())
         flags = scheduler.resubmit_flags(report, began_with)
+        # env -i, so that the submitter gets these variables and none of the running script's.
         yield from answer.add("words", ["env", "-i", *settings, report.submitter, *flags])
     full_time = scheduler.full_time(report)
     yield from answer.assign(
@@ -308,6 +317,8 @@ def statements(report: LaunchReport, arguments: Sequence[str] = ()) -> list[Answ
         problem = str(error)
     except OSError as error:
         problem = f"{error}; the checkpoints are untouched. When that is mended, submit again"
+    # The job ends rather than launches: without its record or its checkpoints, a program could
+    # repeat or overwrite finished work.
     return [*lines, answer.say(f"error: {problem}"), *answer.assign(action="finish", code=2)]
 
 

@@ -55,6 +55,7 @@ def axes(sweeps: Sequence[str]) -> dict[str, list[str]]:
         is_option = name.replace("-", "_") in Options.__dataclass_fields__
         if not is_option or name in FIXED or name in varied:
             known = [field.replace("_", "-") for field in Options.__dataclass_fields__]
+            # A real option that is fixed or repeated is no misspelling.
             hint = did_you_mean(name, known) if name not in known else ""
             raise UsageError(
                 f"--sweep cannot vary {name!r}{hint}: expected an option of hpcai.train, once, "
@@ -135,6 +136,7 @@ def runs(arguments: Sequence[str], sweeps: Sequence[str]) -> list[tuple[list[str
     varied = axes(sweeps)
     if not varied:
         return [([], base)]
+    # The tasks run at the same time, and would all write to that file.
     for name in ("metrics_file", "metrics_textfile", "trace_file"):
         if getattr(base, name):
             raise UsageError(
@@ -178,6 +180,7 @@ def _folder(parent: Path, pairs: Sequence[tuple[str, str]]) -> str:
         spellings.append([f"{spelling}={value}" for spelling in names])
     candidates = [",".join(parts).replace("/", "_") for parts in itertools.product(*spellings)]
     for folder in candidates:
+        # is_dir may raise for a name that is too long; `runs` gives the better message.
         if len(os.fsencode(folder)) <= NAME_BYTES and (parent / folder).is_dir():
             return folder
     return candidates[0]

@@ -64,6 +64,7 @@ def measured(options: Options, ranks: int) -> StepTime | None:
     if own_timing is not None:
         return own_timing
     try:
+        # Sorted, so that every submission takes its estimate from the same run.
         siblings = sorted(
             path for path in folder.parent.iterdir() if path.is_dir() and path.name != folder.name
         )
@@ -76,7 +77,8 @@ def measured(options: Options, ranks: int) -> StepTime | None:
 def _read(folder: Path, like: Options | None, ranks: int) -> StepTime | None:
     """Return the step time from metrics.jsonl, or None.
 
-    With `like`, accept only a finished run with these options.
+    With `like`, accept only a finished run with these options and `ranks`: only a finished run has
+    a summary that tells its options. None is for the run's own folder, which needs no comparison.
     """
     try:
         if like is not None and not _matches(summary(folder), like, ranks):

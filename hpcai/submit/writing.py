@@ -34,6 +34,7 @@ def being_written(checkpoints: str, open_files: Iterable[str]) -> str:
             # The job's log is always open, and may lie in a directory that the pattern matches.
             if place in places and not search.is_of_job(file):
                 return places[place]
+    # A checkpoint that has appeared, changed or vanished is in only one of the two searches.
     return next((one.path for one in set(search.matches(checkpoints)) ^ before), "")
 
 
