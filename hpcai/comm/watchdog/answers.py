@@ -107,6 +107,7 @@ def unpacked(entries: list[dict[str, Any]], contact: Process) -> dict[int, RankA
 
 def waited_s(answer: RankAnswer) -> float:
     """Return the seconds of the wait that a report shows of a rank."""
+    # The first wait, since that is the call which findings.py names.
     return next((call["waited_s"] for call in waits(answer)), 0.0)
 
 

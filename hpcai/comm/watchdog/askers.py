@@ -42,6 +42,7 @@ def run(questions: Sequence[Callable[[], T]], max_threads: int, limit_s: float) 
             results.put(question())
 
     threads: list[threading.Thread] = []
+    # Early threads may finish all questions, and then no further thread need start.
     while remaining and len(threads) < min(max_threads, len(questions)):
         thread = threading.Thread(target=work, daemon=True, name="hpcai ask")
         try:
@@ -52,4 +53,5 @@ def run(questions: Sequence[Callable[[], T]], max_threads: int, limit_s: float) 
         threads.append(thread)
     for thread in threads:
         thread.join(max(0.0, deadline - time.monotonic()))
+    # Only the results that are there: a thread that missed the deadline may still be asking.
     return [results.get() for _ in range(results.qsize())]

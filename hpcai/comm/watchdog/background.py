@@ -252,7 +252,11 @@ class Background:
         return None
 
     def _finish_call(self, error: BaseException | None) -> None:
-        """Count a call as ended."""
+        """Count a call as ended. The first error stays, since the skipped calls report none.
+
+        It is separate from `_run_call`, so that the thread drops the call's arrays before `wait`
+        returns (see `_run_calls`).
+        """
         with self._idle:
             self._error = self._error or error
             self._pending -= 1
@@ -282,6 +286,7 @@ class OwnBackground(Background):
         is_main = threading.current_thread() is threading.main_thread()
         if not (threads.team.openmp and is_main and self._pending) or "cupy" in sys.modules:
             return
+        # More pending calls than unfinished handles means that some call is not the caller's own.
         if self._pending != sum(not handle.done() for handle in handles):
             return
         calls = self._take_back()
@@ -466,6 +471,7 @@ def set_queued(thread: threading.Thread, wait: Callable[[threading.Thread], None
         queued[thread] = wait
     else:
         queued.pop(thread, None)
+        # Only when no thread has calls left, since `computing` holds for the whole process.
         if not (queued or outstanding):
             _set_computing(False)
     _update_fast_path()
@@ -488,7 +494,7 @@ def acting(caller: threading.Thread, with_fast_path: bool = False) -> Iterator[N
     PyTorch's backend runs queued calls this way, which the guard would otherwise refuse as those of
     a second thread.
 
-    with_fast_path: whether they may skip the guard, since it is their turn.
+    with_fast_path: whether the calls may skip the guard, since it is their turn.
     """
     thread = threading.current_thread()
     deputies[thread] = caller
@@ -537,6 +543,7 @@ def only_computes() -> None:
 @contextlib.contextmanager
 def waiting() -> Iterator[None]:
     """Within this context the program only waits for a call, so the background gets its cores."""
+    # A deputy's wait says nothing about the program's thread, which may still compute.
     if not computing or threading.current_thread() in deputies:
         yield
         return
@@ -557,7 +564,10 @@ def _set_computing(is_computing: bool) -> None:
 
 
 def _update_fast_path() -> None:
-    """Give the kernels a copy of `acts_as`, in which threads with queued calls have no path."""
+    """Give the kernels a copy of `acts_as`, in which threads with queued calls have no path.
+
+    Their next call must reach the guard, which waits for the queued calls first.
+    """
     if (kernels := native.kernels()) is not None:
         with _updating:
             kernels.set_acts_as({thread.ident: 0 for thread in list(queued)} | acts_as)

@@ -40,7 +40,10 @@ MIN_GAIN = 0.1
 
 
 def age_s(answer: RankAnswer) -> float:
-    """Return how long ago a rank that answered knows that a layer was computed."""
+    """Return the age of the last layer that a rank knows of.
+
+    It is infinite if the rank is silent or knows of none, so that such a rank extends no wait.
+    """
     age = detail(answer, DETAIL)
     return math.inf if age is None else float(age)
 
@@ -76,6 +79,7 @@ class _WaitExtender:
     def __init__(self, watcher: watch.Watch, timeout_s: float):
         self._watcher = watcher
         self._timeout_s = timeout_s
+        # When, by this clock, another rank last finished a layer.
         self._heard_at = -math.inf
         self._limits: dict[Any, float] = {}  # of the communicators whose waits are extended
         self._lock = threading.Lock()
@@ -108,12 +112,14 @@ class _WaitExtender:
     def _look(self) -> None:
         """Let each wait time out one timeout after the last layer that this rank knows of."""
         comms = list(self._watcher.family)
+        # The start of the oldest wait; `waiting_since` is 0 in a communicator that does not wait.
         since = min(filter(None, (comm.waiting_since for comm in comms)), default=math.inf)
         # Short waits cost no questions, and the rest of the timeout is left for news to arrive.
         if time.monotonic() - max(since, self._computed_at()) > self._timeout_s / 4:
             self._ask()
         with self._lock:
             for comm in () if self._is_stopped.is_set() else comms:
+                # A timeout counts from the wait's start, so add the time from there to the layer.
                 gain_s = self._computed_at() - (comm.waiting_since or math.inf)
                 is_extended = gain_s > MIN_GAIN * self._timeout_s
                 self._limit(comm, self._timeout_s + (math.ceil(gain_s) if is_extended else 0))

@@ -51,11 +51,15 @@ def contacts(layout: NodeLayout, node: int) -> list[int]:
     together.
     """
     ranks = layout.nodes[node]
+    # On a node of one or two ranks these coincide, and no contact is to be tried twice.
     return list(dict.fromkeys((ranks[0], ranks[-1], ranks[len(ranks) // 2])))
 
 
 def exchange(transport: Any, layout: NodeLayout, process: Process, secret: bytes) -> WatchDirectory:
-    """Return this rank's directory. Collective."""
+    """Return this rank's directory. Collective.
+
+    process: this rank's own. secret: random bytes, of which rank 0's become the key of all ranks.
+    """
     # On one node each rank needs all addresses. With more nodes that exchange would leave a record
     # of every rank on every rank.
     if len(layout.nodes) == 1:

@@ -27,8 +27,8 @@ questions time out, so the rounds must be few.
 def is_lowest(watcher: Watch, would_report: Callable[[dict[str, Any]], bool]) -> bool:
     """Return whether no lower rank waits in a call for which `would_report` is true.
 
-    A lower rank that is silent or at work reports nothing, so this rank must not leave it to that
-    one.
+    A lower rank that is silent or at work reports nothing, so this rank must not leave the
+    report to such a rank.
     """
     return not any(any(map(would_report, waits(answer))) for answer in lower_answers(watcher))
 

@@ -140,6 +140,7 @@ def _watch() -> None:
     """Poll on a thread of its own, since the watchdog's thread must stay free to answer."""
     for turn in itertools.count():
         _restore_timeouts()
+        # Once this program has ended, jobs/rank_exit.py limits its waits.
         if watch.watch is not None and state.world is not None and not state.has_ended:
             _end_hopeless_waits(watch.watch, turn)
         time.sleep(POLL_S)
@@ -195,6 +196,7 @@ def _ranks_to_ask(call: stacks.ActiveCall, turn: int) -> set[int]:
     # The peer is unknown, and one rank's end does not rule out a message from another.
     if _is_message(call) and len(ranks) > 2:
         return set()
+    # The distance starts again at 1 before it would reach around the ring.
     doublings = turn % (len(ranks) - 1).bit_length() if len(ranks) > 1 else 0
     return {ranks[(call.transport.rank + step) % len(ranks)] for step in (1, 2**doublings)}
 
@@ -206,6 +208,7 @@ def _is_message(call: stacks.ActiveCall) -> bool:
 
 def _is_hopeless(call: stacks.ActiveCall, answer: RankAnswer) -> bool:
     """Return whether a call is to fail now, because the rank that answered has ended."""
+    # Such a rank makes no further call, not even `leave`, so no wait for it can end.
     if is_reported(answer, "is_absent"):
         return True
     # This rank is leaving too, so the other rank's end is what it waits for.
@@ -215,4 +218,5 @@ def _is_hopeless(call: stacks.ActiveCall, answer: RankAnswer) -> bool:
         # The call fails by itself once all ranks have arrived. But a signal handler that is delayed
         # until the call ends cannot wait so long.
         return is_reported(answer, "has_ended") and bool(signal_log.recent(SAVING_S))
+    # `leave` is a collective of the world, so it never meets a message or a call of another group.
     return is_reported(answer, "is_leaving")

@@ -173,6 +173,8 @@ def name(answers: Mapping[int, RankAnswer], ranks: Sequence[int], by_host: bool)
 def name_hosts(answers: Mapping[int, RankAnswer], ranks: Sequence[int]) -> str:
     """Return the hosts of these ranks as text; empty if they are unknown."""
     hosts = _hosts(answers[rank] for rank in ranks)
+    # Silent hosts are named nearly in full, for `sbatch --exclude`. The first rank stands for all,
+    # since ranks are normally grouped by their answer.
     names = host_list(hosts, SILENT_HOSTS if is_silent(answers[ranks[0]]) else MAX_ENTRIES)
     return f"{counted(len(hosts), 'host')} ({names})" if len(hosts) > 1 else names
 
@@ -188,6 +190,7 @@ def _is_cut_off(answers: Mapping[int, RankAnswer]) -> bool:
     unreached host may simply be down.
     """
     reached = _hosts(answer for answer in answers.values() if answer.reached)
+    # Any other state, such as "gone" or UNASKED, explains the silence without the network.
     unreached = _hosts(
         answer
         for answer in answers.values()
@@ -224,6 +227,7 @@ def _fill_placeholders(text: str, answers: list[RankAnswer]) -> str:
     process = answers[0].process
     subject = f"process {process.pid} on {process.host}" if process else "its process"
     host = process.host if process else "its host"
+    # Ranks that share a line have different process ids, and perhaps different hosts.
     if len(answers) > 1:
         subject = "each rank's process"
     if len(_hosts(answers)) > 1:

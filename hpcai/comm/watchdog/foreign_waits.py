@@ -67,6 +67,7 @@ def describe(min_s: float) -> str | None:
     frame = stack[0]
     if frame.module.startswith("hpcai."):
         return None  # hpcai's own waits have timeouts
+    # These functions are Python and have frames, so no bytecode need be read.
     if maker := stacks.group_maker(stack):
         return f"PyTorch's {maker} at {stacks.location(stacks.outside_torch(stack))}"
     names = _callee(frame)
@@ -105,7 +106,7 @@ def _is_of_mpi4py(names: list[str], frame: stacks.Frame) -> bool:
         return False
     if method not in AMBIGUOUS or "mpi" in owners:  # Communicator.mpi is a property
         return True
-    # The program's variables are read only now, since that keeps their values alive.
+    # The program's variables are read only now, since reading them keeps their values alive.
     stack = stacks.of_thread(threading.main_thread().ident, inspected=frame.code)
     owner: Any = next(each for each in stack if each.code is frame.code).variables.get(names[0])
     for name in names[1:]:

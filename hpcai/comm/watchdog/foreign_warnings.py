@@ -34,6 +34,7 @@ class ForeignWarnings:
         """Ask the other ranks from time to time, once this one has waited for `limit_s`."""
         foreign_waits.probe()
         waited_s = foreign_waits.native_s()
+        # A short wait is a new one, whose surveys start again from `limit_s`.
         if waited_s < limit_s:
             self._next_survey_s = limit_s
         elif waited_s >= self._next_survey_s:
@@ -47,6 +48,7 @@ class ForeignWarnings:
         if any(detail(answer, "foreign") for answer in election.lower_answers(self._watcher)):
             return
         answers = self._watcher.ask_twice(range(self._watcher.size))
+        # A rank whose program has ended waits without a timeout, and so gives no warning.
         if any(waits(each) and not is_reported(each, "has_ended") for each in answers.values()):
             return  # a wait in hpcai has warnings of its own
         late = [rank for rank, answer in answers.items() if not detail(answer, "foreign")]

@@ -88,7 +88,11 @@ class CallGuard:
     def __init__(
         self, native: Any, owner: threading.Thread | None = None, ranks_are_threads: bool = False
     ):
-        """owner: by default the thread that makes the communicator."""
+        """owner: by default the thread that makes the communicator.
+
+        native: the communicator's fast path; None if it has none.
+        ranks_are_threads: whether other ranks run in this process (see `_thread_number`).
+        """
         self.owner = owner or background.acting_for(threading.current_thread())
         self.ident = 0 if self.owner in _callers else self.owner.ident
         self.thread = 0
@@ -136,6 +140,9 @@ class CallGuard:
         # hpcai raises its errors on all ranks together, but a timeout strikes each rank alone.
         is_collective = isinstance(error, HpcaiError) and not isinstance(error, StallError)
         is_known_to_all = is_collective or id(error) == self._collective_error_id
+        # A closed guard keeps its first reason, which is the cause. `interrupted` means that a
+        # signal handler raised within the fast path, and so on this rank alone, whatever the
+        # error's type.
         if self.closed or (is_known_to_all and not getattr(self.native, "interrupted", False)):
             return
         summary = f"{type(error).__name__}: {error}".splitlines()[0].removesuffix(": ")
@@ -231,6 +238,8 @@ class CallGuard:
 
         Raises: UsageError if both call at once.
         """
+        # Whether the ranks compare a number for this thread. A native thread counts as the owner,
+        # since JAX picks another thread of its pool on each rank.
         is_compared = thread is not self.owner and not stacks.is_native(thread)
         if is_compared:
             last_caller = _callers.get(self.owner, self.owner)

@@ -150,6 +150,7 @@ class SlowWork(Generic[T]):
         self._last_progress = (0, 0)
         self._checked_at = time.monotonic()
         self._idle_s = 0.0
+        # All ranks must raise a stop together, so work of only some ranks ignores the request.
         size, request = _stop_request.get() or (0, None)
         self._stop_request = request if activity and size == ranks.size else None
         self._stop: Exception | None = None
@@ -195,6 +196,7 @@ class SlowWork(Generic[T]):
         self._worker = threading.Thread(target=work, daemon=True, name="hpcai slow work")
         self._worker.start()
         try:
+            # Short work ends within this wait, and then costs a single vote.
             self._done.wait(self._interval_s)
             self._meet_until_done()
         finally:
@@ -204,6 +206,8 @@ class SlowWork(Generic[T]):
 
     def result(self) -> T:
         """Return the result of this rank's work, or raise the error that ended or canceled it."""
+        # Canceled work has no result, so it raises the error for which it was canceled. Work that
+        # has finished keeps its result, and the caller finds another rank's error in `failure`.
         if self._error is not None:
             raise self._error
         if self._is_canceled and self.failure is not None:
@@ -231,7 +235,7 @@ class SlowWork(Generic[T]):
         except (Exception, progress.WorkCanceled) as error:
             if not self._is_canceled:  # a library may have wrapped WorkCanceled
                 self._error = error
-        except BaseException as error:
+        except BaseException as error:  # Ctrl-C or sys.exit, which counts even in canceled work
             self._error = error
         finally:
             # Under the lock, so that no heartbeat starts for ended work, and no late `_cancel`
@@ -349,6 +353,7 @@ class SlowWork(Generic[T]):
         if status.awaited:
             rank, awaited = status.awaited
             parts.append(f"rank {rank} waits for {awaited}")
+        # Only a single rank gets here with a stall; several raise. So the idle time is its own.
         if status.stall:
             parts.append(f"no progress for {duration(self._idle_s)}")
         if status.failure:
@@ -385,6 +390,11 @@ class _HeartbeatScheduler:
             self.running.add(work)
 
     def _poll(self) -> None:
+        """Start the heartbeats that are due, until no work is left.
+
+        It pauses first, since work that has just begun is not due, and the next piece of a loader's
+        work can then still use this thread.
+        """
         pause = threading.Event()
         pause.wait(MAX_PAUSE_S)
         while self._start_due():

@@ -64,6 +64,7 @@ def _watch_next_rank(
         if not _is_overdue(comm, timeout_s):
             continue
         answers = watcher.ask_twice([rank])
+        # The next rank is well. If another rank is not, that rank's predecessor reports it.
         if not findings.is_silent(answers[rank]):
             continue
         # If the whole job was suspended, the next rank may resume a moment after this one.

@@ -57,11 +57,17 @@ def recent(within_s: float = RECENT_S) -> list[int]:
 
 
 def announce(number: int, answer: str) -> None:
-    """Log that a signal has arrived, and what becomes of it. A signal handler may call this."""
+    """Log that a signal has arrived, and what becomes of it. A signal handler may call this.
+
+    answer: the end of the line, which says who handles the signal.
+    """
     note(number)
+    # A host program has only the watches of its own communicators.
     watcher = watch.watch or next(iter(watch.guests), None)
     # A signal may arrive before MPI has started, and a single rank has no watchdog.
     rank = launch().rank if watcher is None else watcher.rank
+    # Held until the line is written: a thread of `_thread` cannot be joined, so `wait_for_lines`
+    # waits for this lock.
     unwritten = _thread.allocate_lock()
     unwritten.acquire()
 
@@ -94,6 +100,7 @@ def wait_for_lines(limit_s: float = SKEW_S + watch.REPORT_S) -> None:
 def _write_line(watcher: watch.Watch | None, rank: int, number: int, answer: str) -> None:
     """Write the line if this rank is the lowest that got the signal, and else log it as info."""
     line = f"{signal.Signals(number).name} arrived on rank {rank}: {answer}"
+    # Without a watchdog no rank can be asked, so only rank 0 writes, lest every rank does.
     if rank == 0 or (watcher is not None and _is_lowest(watcher, number)):
         output.write_stderr(
             f"hpcai: {line} ({log.timestamp()})\n"
@@ -107,6 +114,7 @@ def _is_lowest(watcher: watch.Watch, number: int) -> bool:
 
     Counts are compared, so that a lower rank's earlier signal does not hide a second one.
     """
+    # Counted before the pause, so that a signal that arrives during it is left to its own line.
     count = recent().count(number)
     time.sleep(SKEW_S)
     of_lower_ranks = (detail(answer, "signals") or [] for answer in election.lower_answers(watcher))

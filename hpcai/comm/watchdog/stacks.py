@@ -295,6 +295,7 @@ def outside_torch(stack: Stack) -> Frame | None:
     Users need the line of their own program, not one of the wrappers between it and hpcai.
     """
     caller = next(itertools.filterfalse(_is_of_torch, stack), None)
+    # A frame of hpcai's own comm package would tell the user no more than the innermost one.
     is_program = caller is not None and not caller.code.co_filename.startswith(COMM)
     return caller if is_program or not stack else stack[0]
 
@@ -381,6 +382,7 @@ def location(frame: Frame | None) -> str:
 
 def _short_path(file: str) -> str:
     """Strip the package's parent, the working directory or a library's folder from a path."""
+    # The standard library comes first, since Python may be installed within one of the other two.
     for start in (LIBRARY, PACKAGE, os.getcwd() + os.sep):
         file = file.removeprefix(start)
     return file.split("site-packages" + os.sep)[-1]
@@ -447,6 +449,7 @@ def _present_state(family: list[Any]) -> dict[str, Any]:
             continue
         call = current(stack, family)
         timed_out_at, timed_out_call = timed_out.get(ident, (0.0, None))
+        # The record wins over the stack, on which a call that has timed out no longer waits.
         if timed_out_call is not None and time.monotonic() - timed_out_at < REPORT_TIMEOUT_FOR_S:
             calls[ident] = dict(timed_out_call)
         elif call is not None:
@@ -486,6 +489,7 @@ def _blocking_call(calls: dict[int, dict[str, Any]]) -> dict[str, Any] | None:
     call = calls.get(main.ident or 0)
     # With several calls in the background, it is unknown which one the main thread waits for.
     if call is None and len(calls) == 1:
+        # With the variables of `Condition.wait`, whose `timeout` is read below.
         stack = of_thread(main.ident, threading.Condition.wait.__code__)
         frames = list(itertools.filterfalse(_is_in_blocking_module, stack))
         if frames and frames[0].module.startswith(_AWAITING):
@@ -496,7 +500,9 @@ def _blocking_call(calls: dict[int, dict[str, Any]]) -> dict[str, Any] | None:
             call["is_suspected"] = stack[0].variables.get("timeout", 0) is not None
     if call is None or call["path"] is None or call["waited_s"] < settled_s(call["timeout_s"]):
         return None
-    # Another thread may yet make the call that ranks wait for. Most daemons only serve a library.
+    # Another thread may yet make the call that ranks wait for. Most daemons only serve a library,
+    # so a busy one only turns the verdict into a suspicion. But "hpcai callbacks" runs the
+    # program's callbacks of futures, and a Timer looks blocked although it wakes by itself.
     for thread in threading.enumerate():
         if thread is not main and (isinstance(thread, threading.Timer) or not is_blocked(thread)):
             if not thread.daemon or thread.name == "hpcai callbacks":

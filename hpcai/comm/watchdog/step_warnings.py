@@ -52,7 +52,11 @@ class StepWarnings:
             askers.start_warning(self._warn, position[0], self._still_s, is_extended)
 
     def _warn(self, step: int | None, still_s: float, is_extended: bool = False) -> None:
-        """Name the ranks that are behind, unless a lower rank with a position will do so."""
+        """Name the ranks that are behind, unless a lower rank with a position will do so.
+
+        step: None if this rank's position consists only of PyTorch's collectives.
+        still_s: for how long the position has not changed. is_extended: as in `look`.
+        """
         for answer in election.lower_answers(self._watcher):
             if any(detail(answer, name) is not None for name in POSITION):
                 return

@@ -128,12 +128,14 @@ class WaitTimer:
 
     def end_step(self) -> None:
         """End a step and begin the next. Steps shorter than LAP_S are measured together."""
+        # The first step is always a lap of its own, since `add_step` leaves it out.
         if self.steps and perf_counter() - self._lap_start_time < LAP_S:
             self.steps += 1
         else:
             self._end_lap()
 
     def _end_lap(self) -> None:
+        # One reading ends this lap and starts the next, so no wait falls between two laps.
         waited_before_s = self._waited_before_s
         start_time = self._lap_start_time
         self.start_lap()
@@ -143,6 +145,7 @@ class WaitTimer:
 
     def add_step(self, waited_s: float, spent_s: float) -> None:
         """Count a step that took `spent_s` seconds, of which this rank waited `waited_s`."""
+        # The first step compiles kernels, so its waits say nothing about a slow rank.
         if self.steps:
             self.waited_s += waited_s
             self.spent_s += spent_s
@@ -164,6 +167,7 @@ class WaitTimer:
         It stays None with one rank or only one step.
         """
         own = RankTimes(self.waited_s, self.spent_s, self.moments, socket.gethostname())
+        # Only rank 0 gets the list, so the other ranks return below.
         by_rank = (self.comm.gather_object(own) or [])[: self.comm.size - self.servers]
         if len(by_rank) < 2 or not all(times.spent_s for times in by_rank):
             return
@@ -281,4 +285,5 @@ def _describe(waiting: dict[str, Any]) -> str:
     cost = f"{cost_s:.1f} s" if cost_s >= 1 else f"{1e3 * cost_s:.0f} ms"
     percent = min(round(100 * waiting["share"]), 100)  # several groups may wait at once
     text = f"ranks waited {cost} ({percent}% of the steps' time) for rank {waiting['late_rank']}"
+    # Summaries of version 0.6 and earlier lack "host".
     return f"{text} on {waiting['host']}" if "host" in waiting else text

@@ -227,6 +227,7 @@ class SideStream:
 
     def join(self) -> None:
         """Make this thread's stream wait for all work on the side stream."""
+        # The GPU waits for an event, so the host does not block and can queue further work.
         while self._unjoined:
             device_id, device = self._unjoined.popitem()
             with device:
@@ -395,7 +396,7 @@ class WatchedWork:
 
     def forgive(self, seconds: float) -> None:
         """Extend the timeout by the seconds for which the job was suspended."""
-        if self.since:
+        if self.since:  # 0 until the first work
             self.since += seconds
 
     def is_late(self) -> bool:
@@ -406,9 +407,11 @@ class WatchedWork:
         Raises: CUDARuntimeError as soon as the GPU has failed, since other ranks' GPUs would wait
             for it until the limit.
         """
+        # Read once, since the program's thread may start further work meanwhile.
         started = self._started
         if started == self._finished:
             return False
+        # The counter is tried first, since reading it needs no call of CUDA.
         is_counted = self._counters.finished == started % 256
         # Until the work is queued, the event is still that of earlier work.
         has_finished = self._is_queued and (is_counted or self._poll())
@@ -437,6 +440,7 @@ def _gpu_state() -> str:
     "Within" wins, since other work of the process is only queued behind that collective.
     """
     states = {work.state() for work in list(_watched)}
+    # Of the two other states, `max` prefers GPU_BEHIND to the empty string.
     return findings.GPU_WITHIN if findings.GPU_WITHIN in states else max(states, default="")
 
 

@@ -134,6 +134,7 @@ def set_timeout(seconds: float) -> float:
     See Communicator.set_timeout.
     """
     is_number = isinstance(seconds, (int, float, np.integer, np.floating))
+    # A bool is an int, and True would become a timeout of one second.
     if not is_number or isinstance(seconds, bool) or not environment.is_valid_timeout(seconds):
         raise UsageError(f"set_timeout expected {environment.VALID_TIMEOUTS}, got {seconds!r}")
     policy.limit_s = float(seconds)
@@ -159,7 +160,7 @@ class TimedWait:
         """By default a message is awaited.
 
         for_late: whether ranks are awaited, not a transfer; `transport.waited_s` sums those.
-        for_gpu: whether this rank's own GPU is.
+        for_gpu: whether this rank's own GPU is awaited.
         """
         self.transport = transport
         self.for_late = for_late
@@ -167,6 +168,8 @@ class TimedWait:
 
     def __enter__(self) -> TimedWait:
         now = time.monotonic()
+        # `_began` is for the total that stragglers.py reads, and `_since` for the timeout, which
+        # `moved` restarts. `_polled` reveals a suspension.
         self._began = now
         self._polled = now
         self._since = now
@@ -174,6 +177,7 @@ class TimedWait:
         return self
 
     def __exit__(self, *error: object) -> None:
+        # For stragglers.py. A wait for this rank's own GPU shows no other rank's lateness.
         if self.for_late:
             self.transport.waited_s += time.monotonic() - self._began
         elif not self.for_gpu:
@@ -303,8 +307,8 @@ def causes_of_gpu_stall(transport: Any) -> list[str]:
     for _ in range(ELECTIONS):
         if not any(detail(answer, "gpu") for answer in election.lower_answers(watcher)):
             break
-        time.sleep(PATIENCE_S)  # that rank's report ends the job
-        if watcher.size <= FEW_RANKS:
+        time.sleep(PATIENCE_S)  # the lower rank's report ends the job
+        if watcher.size <= FEW_RANKS:  # so few reports do no harm
             break
     answers = watcher.ask_twice(range(watcher.size))
     silent = {rank: answer for rank, answer in answers.items() if findings.is_silent(answer)}
@@ -314,7 +318,8 @@ def causes_of_gpu_stall(transport: Any) -> list[str]:
 def _takes_over(watcher: watch.Watch) -> bool:
     """Wait for a lower rank's report to end the job.
 
-    If it does not, return whether this rank makes a report.
+    If the job goes on, return whether this rank makes a report. In a large job only the lowest rank
+    that still waits takes over, or all ranks would ask all others at once.
     """
     for _ in range(ELECTIONS):
         time.sleep(PATIENCE_S)
@@ -393,6 +398,7 @@ def start_guest_watchdog(world: Any, job_ranks: Sequence[int]) -> None:
     """
     if world.size > 1:
         watcher = watch.start_guest(world)
+        # Empty if the numbers are the same, so that a report adds no line to translate them.
         watcher.job_ranks = () if list(job_ranks) == list(range(world.size)) else job_ranks
         watcher.look = _Warnings(watcher).look
 
@@ -411,6 +417,7 @@ def _would_warn(comm: Any, call: dict[str, Any]) -> bool:
     This rank then leaves the warning to that rank. Ranks begin to wait at slightly different times,
     so half of the limit counts as soon.
     """
+    # Such a wait never warns, so the warning must not be left to it.
     if call["timeout_s"] >= ENDLESS_S:
         return False
     return call["path"] == list(comm.path) or call["waited_s"] > warning_s() / 2
@@ -483,6 +490,7 @@ class _Warnings:
                 late = [findings.behind_peer(everyone, late[0])]
                 shown = {rank: everyone[rank] for rank in late}
             for rank, answer in everyone.items():
+                # Likely causes are shown too: ranks that are silent, or compute beside their call.
                 if detail(answer, "computes") or (findings.is_silent(answer) and listens(answer)):
                     shown[rank] = answer
         # Read again, since asking may have taken seconds.

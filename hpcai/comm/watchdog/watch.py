@@ -131,6 +131,7 @@ class Watch:
         self.listener = keyed.listener(BACKLOG)
         self.pid = os.getpid()
         process = this_process(self.listener.getsockname()[1] if self.listener else 0)
+        # Every rank draws one, but only rank 0's becomes the key.
         secret = secrets.token_bytes(keyed.DIGEST_BYTES)
         self.processes, self.key = directory.exchange(world.transport, self.layout, process, secret)
         self._relays = threading.Semaphore(RELAYS)
@@ -148,7 +149,8 @@ class Watch:
         if self.pid == os.getpid():  # a forked child has no thread, and shares the parent's socket
             if self.listener is not None:
                 with contextlib.suppress(OSError):
-                    self.listener.shutdown(socket.SHUT_RDWR)  # ends its wait
+                    self.listener.shutdown(socket.SHUT_RDWR)  # wakes the thread from `accept`
+            # Bounded, so that a thread that is still answering cannot hold up the exit.
             self.thread.join(1.0)
         if self.listener is not None:
             self.listener.close()
@@ -200,6 +202,7 @@ class Watch:
             return False
         length = int.from_bytes(keyed.receive(peer, LENGTH_BYTES, ANSWER_S), "little")
         request = json.loads(keyed.receive(peer, min(length, ANSWER_BYTES), ANSWER_S))
+        # Three kinds: a neighbor's end (`tell_end`), a question to relay, or one about this rank.
         if LEFT in request:
             self.left[request[LEFT]] = {tuple(path): count for path, count in request["calls"]}
         elif request["ranks"]:
@@ -298,6 +301,7 @@ class Watch:
         }
         questions = [partial(self._ask_rank, rank, limit_s, only) for rank in local_ranks]
         for node, members in by_node.items():
+            # Of another node only the contacts' processes are known, and one names the host.
             contact = self.processes[self.layout.nodes[node][0]]
             answers.update(dict.fromkeys(members, RankAnswer(None, False, UNASKED, contact)))
             questions.append(partial(self._ask_node, node, members, limit_s, only))
@@ -346,6 +350,7 @@ class Watch:
         # can be described.
         if silent.keys() >= set(ranks):
             return {rank: silent[rank] for rank in ranks}
+        # A contact that is seen to be stopped was not dialed, but shows that its host is up.
         reached = any(answer.reached or answer.state in STOPPED for answer in silent.values())
         first_process = self.processes[self.layout.nodes[node][0]]
         return dict.fromkeys(ranks, RankAnswer(None, reached, SILENT_HOST, first_process))
@@ -389,6 +394,7 @@ class Watch:
             # An address may lead to another host, where another rank has the same port.
             if reply["rank"] == rank:
                 return RankAnswer(reply, True, "", process)
+        # The state is read again, since the process may have stopped or ended during the attempts.
         return RankAnswer(None, reached, process_state(process), process)
 
     def _converse(
@@ -401,16 +407,23 @@ class Watch:
             # A contact asks its ranks in rounds of ASKERS, and each round may take the whole limit.
             reply_s = limit_s * (1 + ceil_div(len(relayed), ASKERS)) if relayed else limit_s / 3
             peer.settimeout(reply_s)
+            # A reply has no length in front: it ends when the peer closes the connection.
             return json.loads(keyed.receive(peer, NODE_BYTES, reply_s, exact=False))
 
 
 def _may_answer(answer: RankAnswer) -> bool:
-    """Return whether a rank that gave no answer may still give one.
+    """Return whether a rank that gave no answer is worth the second question of `ask_twice`.
 
-    On a busy machine even connecting can time out.
+    That question can delay the report by AGAIN_S, so it is not put to a rank that has no port, or
+    whose state already explains its silence: stopped, waiting for a device ("D"), dead ("X", "Z",
+    "gone"), or at its program's end. An unknown state, as on another host, explains nothing: on a
+    busy machine even connecting can time out, and the report would call a live rank dead.
     """
     if answer.snapshot is not None or not listens(answer):
         return False
+    # A rank that accepted the connection was not stopped or dead just before. Its state is one
+    # later reading, and "D" may be a short read. If the rank stays stopped or dead, asking again
+    # costs nothing, since `_question` does not dial such a process.
     return answer.reached or answer.state not in (*STOPPED, "D", "X", "Z", "gone", LEFT)
 
 
@@ -470,7 +483,8 @@ def kill_frozen(activity: str) -> list[Process]:
 def _sleep_awake(seconds: float) -> None:
     """Sleep, and sleep again if this process was stopped meanwhile along with the other ranks.
 
-    Time in which all were stopped does not show that another process stays stopped.
+    Time in which all were stopped does not show that another process stays stopped. Waking up more
+    than LATE_S late is the sign of such a stop.
     """
     end = float("-inf")
     while time.monotonic() > end + LATE_S:
@@ -494,6 +508,7 @@ def stop() -> None:
     """Stop watching and answering."""
     global watch
     if watch is not None:
+        # Else atexit would keep each replaced watch alive.
         atexit.unregister(watch.close)
         watch.close()
         watch = None
