@@ -128,6 +128,7 @@ def _within(batch: Any, limit: int, enters: Callable[[Any], bool]) -> Iterator[A
     found = [batch]
     for value in found:  # which grows meanwhile
         yield value
+        # A UserDict is entered by its attributes, so that its inner dict is found and can be kept.
         members = None if isinstance(value, collections.UserDict) else stored_members(value)
         if members is None and enters(value) and not arrays.library_of(value.__class__):
             with contextlib.suppress(AttributeError):

@@ -99,6 +99,7 @@ def feed_of(
     if data != "shared" and arrays.is_subclass(type(loader), *PREPARED_LOADER):
         # accelerate has divided the batches already.
         return PreparedFeed(loader, job, start, replays)
+    # A plain DataLoader lists only itself. A wrapper lists itself and at least one DataLoader.
     replayed = WrapperFeed if len(loaders_within(loader)) > 1 else ReplayFeed
     if data == "own":
         return replayed(loader, job, start, replays, "")
@@ -143,11 +144,14 @@ class SampledFeed(SeekingFeed):
         self._sampler: Any = getattr(loader.batch_sampler, "sampler", loader.batch_sampler)
         # hpcai's StatefulDataLoader has an order and a position, which its users read.
         self._is_stateful = hasattr(loader.batch_sampler, "whole_epoch")
+        # Only these batch samplers are known to cut an order into equal batches. Another may group
+        # the samples, as by length, and so must be run itself.
         self._cuts_evenly = self._is_stateful or (
             type(loader.batch_sampler).__iter__.__qualname__ == "BatchSampler.__iter__"
         )
         loop = getattr(type(self._sampler), "__iter__", object).__qualname__
         self._is_distributed = self.is_per_rank = self._cuts_evenly and loop in _DISTRIBUTED_LOOPS
+        # The program's sampler decides, since it may divide the data among fewer ranks than all.
         self._rank = self._sampler.rank if self._is_distributed else comm.rank
         self.size = self._sampler.num_replicas if self._is_distributed else comm.size
         self._comm = comm
@@ -155,6 +159,7 @@ class SampledFeed(SeekingFeed):
         attributes = [*_attributes(loader.batch_sampler), *_attributes(self._sampler)]
         self._own_generators = list(filter(generators.type_of, attributes))
         seed = self._seed()
+        # The position. A StatefulDataLoader's own is moved, so that its users see the right one.
         self._at: Any = (
             loader.batch_sampler
             if self._is_stateful
@@ -215,6 +220,11 @@ class SampledFeed(SeekingFeed):
         """Return whether the ranks' data look alike, with a warning if that is in doubt.
 
         Dividing data that the program has divided already would silently skip samples. Collective.
+
+        Args:
+            compares_samples: False if the program has declared the data as shared.
+            was_shared: whether this loop has divided them before. A mere tie-break must not undo
+                that choice, since the stored position depends on it.
         """
         count = len(self.loader.dataset)
         if _differs(comm, (count, self._first_batches)):
@@ -233,7 +243,8 @@ class SampledFeed(SeekingFeed):
         everywhere = comm.allreduce_object(set(stable), set.intersection)
         if _differs(comm, [stable[n] for n in sorted(everywhere)]):
             return False
-        # Values that are random, or the same in all samples, cannot show a difference.
+        # Values that are random, or the same in all samples, cannot show a difference. A
+        # DistributedSampler removes the doubt, since it presumes one data set on all ranks.
         is_in_doubt = len(everywhere) < len(fields) or len(set(loaded)) < 2
         if votes.any_true(comm, is_in_doubt) and not self._is_distributed:
             # Random transforms hide the samples, but not the arrays from which they are made.
@@ -302,6 +313,7 @@ class SampledFeed(SeekingFeed):
         # Each rank needs a sample in every step, so smaller batches are joined.
         self._joined = ceil_div(self.size, first)
         self.batch = self._joined * first
+        # An estimate that counts a short last batch as full, unless the exact number is known.
         samples = len(self.loader) * first
         if self._is_stateful:
             samples = len(self.loader.dataset)
@@ -310,7 +322,8 @@ class SampledFeed(SeekingFeed):
         elif self._cuts_evenly and isinstance(self._sampler, Sized):
             samples = len(self._sampler)
         self.steps, rest = divmod(samples, self.batch)
-        # As in `_at_least`: a rest with fewer samples than ranks joins the batch before it.
+        # As in `_at_least`: a rest with fewer samples than ranks joins the batch before it. An
+        # epoch that is shorter than one batch still has a step.
         self.steps += not self.steps or (rest >= self.size and not self._drops_last)
 
     @property
@@ -350,8 +363,10 @@ class SampledFeed(SeekingFeed):
             # order has each sample once, on any number of ranks.
             order = np.arange(len(self._sampler.dataset))
             if self._sampler.shuffle:
+                # numpy refuses a negative seed, which PyTorch accepts.
                 np.random.default_rng([seed, abs(self._sampler.seed)]).shuffle(order)
             rest = order[position:]
+            # As in `_cut`, the only samples are never dropped, so that the epoch has a last batch.
             if drops and self._sampler.drop_last and len(rest) > self.size:
                 rest = rest[: len(rest) - len(rest) % self.size]
             return _cut(rest, batch_sampler.batch_size * self.size, batch_sampler.drop_last)
@@ -365,6 +380,7 @@ class SampledFeed(SeekingFeed):
         # The following batch's size is 0 at the end, so the last batch is known as it is yielded.
         sizes = itertools.pairwise(itertools.chain(map(len, batches), [0]))
         for (size, following), share in zip(sizes, self._loading, strict=True):
+            # For `StatefulDataLoader.last_batch`, by which a program divides a sum over the ranks.
             at.last_batch = size
             at.position = at.position + size if following else 0
             at.epoch += not following

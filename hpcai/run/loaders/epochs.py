@@ -140,7 +140,14 @@ class Epochs:
         is_new: bool,
         is_tracked: bool,
     ) -> int | None:
-        """Give a loop its feed, at its position. Return the step that it ends at. Collective."""
+        """Give a loop its feed, at its position. Return the step that it ends at. Collective.
+
+        Args:
+            outer: the innermost `Run.epochs` around the loop, if any.
+            data: as for `Run.batches`.
+            is_new: whether the checkpoint has no record of the loop, so its epochs count from here.
+            is_tracked: whether the loader is part of the tracked state.
+        """
         # Read first, since making a feed calls `set_epoch`.
         epochs_before = _given_epochs(loader)
         # Consecutive flat loops over one loader share a feed, and so its position and its workers.
@@ -208,6 +215,7 @@ class Epochs:
     ) -> None:
         """Begin the loader anew, whichever loader came before: a resume does not see that one."""
         before = outer.feeds.get(str(loop.number))
+        # The kept feeds are known by their loop's number, which another `Run.epochs` uses too.
         if self._outer is not outer:
             self.close()
         feed = self._feeds_of_epoch.get(loop.number)
@@ -248,6 +256,7 @@ class Epochs:
         if saved is None or (is_new and self._outer is None):
             return
         batch, steps, ranks, saved_samples, saved_order = saved
+        # Between two epochs a new order is harmless, and other ranks are bound to have other lists.
         if feed.index and ranks == feed.size and order != saved_order:
             feed.replay_differs = False  # this warning is the more exact one
             self._job.events.warn_once(
@@ -301,6 +310,7 @@ class Epochs:
         # Only within `Run.epochs` does `Run.batches` promise a `len`.
         if not steps.is_in_epoch:
             return batches
+        # The loop ends at the first of its limits. One that is absent or unknown is None or 0.
         lengths = (self._loop.total, (self._loop.epochs or 0) * self._feed.steps)
         return SizedBatches(batches, min(filter(None, lengths))) if any(lengths) else batches
 
@@ -321,6 +331,8 @@ class Epochs:
         if (plan := feed.plan()) != self._plan:
             self._plan = plan
             length = f"; {counted(feed.steps, 'step')} an epoch" if feed.steps else ""
+            # Within a plain `for`, the run's count need not be the program's epoch, and would
+            # mislead.
             epoch = "" if self._loop.outer else f"epoch {self.epoch:,}, "
             job.events.say(f"{plan}{length}; from {epoch}batch {feed.index:,}")
         return self._one_in_each(numbers, steps)
@@ -391,6 +403,7 @@ class Epochs:
                         f"{short_repr(values)}; give a loss reduction='none'"
                     )
                 # float64, since a sum of many 16-bit or 32-bit values loses digits.
+                # "same_kind" refuses complex values, and does not drop their imaginary parts.
                 values = arrays.host(values).astype(np.float64, casting="same_kind")
                 if counts:
                     totals = _added(totals, {name: np.array([values.sum(), values.size])})
@@ -399,6 +412,7 @@ class Epochs:
         if not totals:
             raise UsageError("evaluate expected a batch, got none; give a loader, not an iterator")
         means = {name: float(total / count) for name, (total, count) in totals.items()}
+        # The name None stands for a function that returns a bare array, which gets a bare mean.
         return means.get(None, means)
 
 

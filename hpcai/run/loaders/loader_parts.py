@@ -255,6 +255,7 @@ class CounterPart(LoaderPart):
         members, name = self._place()
         present = members.get(name, 0)
         if count_of(present) is not None:
+            # An `itertools.count` must stay one, since the wrapper calls `next` on it.
             members[name] = type(present)(value)
 
     def _place(self) -> tuple[dict[str, Any], str]:
@@ -279,6 +280,7 @@ def count_of(value: Any) -> int | None:
         # Only `repr` shows the number without advancing it. A count with a step is left out.
         digits = repr(value)[len("count(") : -1]
         return int(digits) if digits.isdecimal() else None
+    # Not `isinstance`, which would take a bool for a counter.
     return value if type(value) is int else None
 
 

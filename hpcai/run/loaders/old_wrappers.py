@@ -104,7 +104,7 @@ class OldPass:
         """Move the counters on, and put back the epochs that the older rule has replaced.
 
         After that the wrapper gives the right numbers by itself, and later passes need no
-        correction.
+        correction. `missed_passes` are those before the restart, which a new counter has not seen.
         """
         calls = max((part.calls for part, lost in self._lost.items() if lost), default=0)
         is_lost = calls > 0
@@ -112,6 +112,7 @@ class OldPass:
             part.calls = 0
             if isinstance(part, CounterPart):
                 count = part.read() or 0
+                # A counter without a start was made within this pass.
                 growth = (count or 1) if part.start is None else count - part.start
                 if 0 < growth <= calls:  # a counter grows by 1 for a pass or for a call
                     part.write(count + missed_passes * growth)

@@ -83,11 +83,13 @@ class Replays:
         saved = self.saved_first_batches.pop(feed, None)
         # A loop that is the first after the resume may have the loader of a finished one.
         finished = self.first_batches.values() if saved is None and not self._has_begun else ()
+        # That loader has started again if this is its first epoch's batch, and later ones differed.
         is_shared = any(one[0] == digest != one[-1] for one in finished)
         self._has_begun = True
         # A digest that came several times is that of a loader which repeats itself anyway.
         if saved and saved.count(digest) == 1:
             self._restarted_feed = feed
+        # Popped and added again, so that the limit drops the feeds that were used longest ago.
         digests = [*self.first_batches.pop(feed, ()), digest][:COMPARED_EPOCHS]
         self.first_batches = dict([*self.first_batches.items(), (feed, digests)][-MAX_FEEDS:])
         return is_shared or (feed == self._restarted_feed and len(set(digests)) > 1)
@@ -210,6 +212,7 @@ class ReplayFeed(BatchFeed):
         """Answer without a vote, by this rank's batches and the lengths of the others'."""
         # Only this rank may be asking, so it cannot vote here. The next vote tells the others.
         self._was_asked = self.size > 1
+        # A rank with a shorter loader ends the epoch at `steps`, although this one has more.
         return self._look_ahead() or self.index == self.steps < self._length
 
     def end_step(self) -> bool:
@@ -274,6 +277,7 @@ class ReplayFeed(BatchFeed):
         if self.size == 1:
             return has_no_more
         # One number carries both counts, since a second all-reduce would double an empty step.
+        # At most `size` ranks can have ended, so `divmod` separates the two again.
         asking_weight = self.size + 1
         total = self._comm.allreduce(has_no_more + asking_weight * self._was_asked)
         if not total:

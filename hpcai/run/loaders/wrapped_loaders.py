@@ -106,6 +106,7 @@ class WrapperHistory(Replays):
             record.parts = [LoaderPart(**part) for part in record.parts]
             if not has_same_ranks:  # another rank's generators would repeat its numbers
                 record.streams = {}
+                # Only a generator's value is bytes; a stored part has no class that could tell.
                 record.parts = [part for part in record.parts if type(part.start) is not bytes]
             # `watch_saved` finds the classes by these names, before the run sees their objects.
             self._unwatched_names |= {part.kind for part in record.parts}
@@ -241,6 +242,7 @@ class WrapperFeed(ReplayFeed):
             return
         put_back = generators.keep(generators.global_ones().values())
         super()._move_to(epoch, position)
+        # Set by `_start_epoch`: whether the checkpoint has this pass, and so values to go back to.
         if self._is_resumed:
             put_back()
             with self._replays.calling():
@@ -316,6 +318,7 @@ class WrapperFeed(ReplayFeed):
         """
         data_loaders = [*filter(is_data_loader, self._within)]
         if self._skipped_epochs:
+            # The record tells only of its own pass. For a later one, assume that all have started.
             is_known = self._is_resumed and self._is_replay
             had_workers = self.record.has_workers if is_known else itertools.repeat(True)
             start_workers(itertools.compress(data_loaders, had_workers), self._epoch)
@@ -362,6 +365,7 @@ class WrapperFeed(ReplayFeed):
             # Objects of two starts can only be matched by their kind and their order.
             same = next((one for one in former if one.kind == part.kind), part)
             former = [one for one in former if one is not same]
+            # An object that has had a pass in this start keeps its own history.
             if not part.feed:
                 vars(part).update(dataclasses.asdict(same))
         return self.record.parts
@@ -418,6 +422,7 @@ class WrapperFeed(ReplayFeed):
         # An unseen set_epoch(0) is no loss to a sampler that only shuffles.
         only_shuffles = getattr(target.set_epoch, "__qualname__", "") == _SHUFFLE_ONLY
         is_watched = epoch_calls.is_watched(type(target), self._replays.after_call)
+        # Version 0.6 told all parts, so a resume of its checkpoint goes on telling them.
         if not (is_watched or only_shuffles or self._replays.stored_rule == "0.6"):
             self._warn(_UNSEEN_WARNING.format(part.kind))
             return False

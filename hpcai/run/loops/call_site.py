@@ -70,6 +70,7 @@ def of_loop(caller: FrameType, entered: CallStack) -> LoopSite:
         # Every second byte is an opcode. Without arguments and line numbers, the place survives new
         # comments and renamed variables.
         place = f"{zlib.crc32(code.co_code[::2])}@{frame.f_lasti}/{place}"
+        # Exactly the formula of version 0.3, or the places in its checkpoints would not match.
         former_checksum = zlib.crc32(code.co_code + code.co_linetable, former_checksum)
         former_lines.append(line - code.co_firstlineno)
         with_line = entered.get((id(frame), code))

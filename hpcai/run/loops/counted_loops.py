@@ -79,6 +79,7 @@ class CountedLoops:
 
         def is_counted(record: LoopRecord) -> bool:
             has_other_counters = len(record.outer) != len(loop.outer)
+            # A loop without an `end` is known by its total, and needs no counting.
             return has_other_counters and record in self and record.end is not None
 
         here = (record for record in ahead if record.place == loop.place)
@@ -93,7 +94,9 @@ class CountedLoops:
         missing = sum(math.prod(map(len, self._values(record))) - 1 for record in merged)
         if not merged or self._passed[merged[0]] >= missing:
             return None
+        # An iteration may have several records, as one for each phase, which take turns.
         similar = merged[self._passed[merged[0]] % len(merged)]
+        # Counted for all of them, since the first changes as the resume moves past records.
         self._passed.update(merged)
         # A copy, since the record itself must stay ahead until its own iteration comes.
         return dataclasses.replace(similar)

@@ -135,7 +135,7 @@ class EpochLoop:
         # With loops ahead, the checkpoint lies within one more epoch.
         begun = self.done + bool(self.ahead)
         if self.items == range(len(self.items)) and begun > len(self.items):
-            return  # fewer epochs than are done
+            return  # a lower number of epochs is no other list: the loop is just empty
         digest = ""
         changed = ""
         for index, item in enumerate(self.items[:begun]):
@@ -232,8 +232,10 @@ def label(item: Any, first: Any, members_of: Callable[[Any], Iterable[Any] | Non
     cls: Any = type(item)
     if issubclass(cls, (str, os.PathLike)):
         anchor = first if isinstance(first, (str, os.PathLike)) else item
+        # `relpath` refuses an empty string.
         return os.path.relpath(item or ".", os.path.dirname(anchor) or ".")
     if (members := members_of(item)) is not None:
+        # Padded, so that an item with more members than the first loses none of them.
         firsts = itertools.chain(members_of(first) or (), itertools.repeat(None))
         return [label(*pair, members_of) for pair in zip(members, firsts, strict=False)]
     if arrays.library_of(cls) and item.dtype != object:

@@ -56,6 +56,7 @@ class FileOrder:
                 raise _shifted(*pair)
         if not keys or not ahead or not _is_beside(ahead[-1], loop):  # a finished pass may shift
             return
+        # The history drops records from the front, so the difference is what this loop has passed.
         passed = ahead[: len(ahead) - len(self._history.ahead)]
         if not keys & self._known:
             self._note_unknown(loop, saved, [one for one in passed if _is_beside(one, loop)])
@@ -88,7 +89,9 @@ class FileOrder:
         is_next = saved in passed and not self._history.is_catching_up
         if saved and is_next and has_same_paths and self._is_still_there(saved, loop):
             raise _shifted(saved, loop)
-        # A program may leave out its finished files, and meet them in its next pass.
+        # A program may leave out its finished files, and meet them in its next pass. That cannot
+        # be the case here if finished files have come or still follow. Nor is it likely if this
+        # file sorts before those that it has passed: then it was inserted into a sorted list.
         names = [_file_of(one) for one in (loop, *passed)]
         if has_same_paths or self._history.is_catching_up or names == sorted(names):
             for one in passed:

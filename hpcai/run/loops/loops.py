@@ -114,6 +114,9 @@ class LoopHistory:
     def begin(self, loop: LoopRecord, former_place: str) -> LoopRecord | None:
         """Add the program's next loop. Return the checkpoint's record of the loop, if any.
 
+        `former_place` is the loop's place in the format of version 0.3, whose checkpoints must
+        still resume. It also identifies the statement of a named loop, whose place is only a name.
+
         Raises: CheckpointError if the loop does not fit the checkpoint's loops.
         """
         loop.number = self.calls
@@ -142,7 +145,9 @@ class LoopHistory:
             self.counted.replace(saved, loop)
             loop.continue_from(saved, keeps_end=self.is_catching_up)
         elif self.is_catching_up:
+            # This round is passed without a step, so it leaves nothing to record.
             return None
+        # Merging goes by counters, and `Run.epochs` is known by its name or order instead.
         self._drop_superfluous(loop, may_merge=not is_first_call and loop.kind != "epochs")
         self.records.append(loop)
         self._rounds.add(loop.round)
@@ -176,6 +181,7 @@ class LoopHistory:
 
         `steps` counts the whole run's steps, so a smaller total is a mistake: the loop is empty.
         """
+        # A loop without limits ends wherever a stop comes, which may well be after the next total.
         if self.is_catching_up or not self.records or self.records[-1].limits == (None, None):
             return -1
         return self.records[-1].end or self.records[-1].total or 0
@@ -208,8 +214,13 @@ class LoopHistory:
         """Give an edited program's loop the next records of its kind, best with its limits.
 
         An edit changes a function's checksum, and so all places in it; version 0.3 stored other
-        places too. All records of the chosen statement move to the loop's place.
+        places too. All records of the chosen statement move to the loop's place, so that its
+        later rounds find their records without another guess.
+
+        `former_place` is the loop's place as version 0.3 would have stored it.
         """
+        # A record with a name belongs to that name, and one at a place that this start has called
+        # belongs to that statement.
         free = [
             saved
             for saved in self.ahead
@@ -217,10 +228,12 @@ class LoopHistory:
             and saved.name is None
             # A loop may get its name during a run. In a branch, a new name starts anew.
             and (not self._is_branch if loop.name else saved.place not in self.called)
+            # The record's place may have either format, and only places of one format compare.
             and not _are_other_statements(saved.place, loop.place)
             and not _are_other_statements(saved.place, former_place)
         ]
         places = [saved.place for saved in free if saved.limits == loop.limits]
+        # If only one statement has these limits, the match does not rest on the order.
         if len(set(places)) > 1 and not loop.name:
             self._warn(
                 "The program was edited since the checkpoint, so the resume identifies its "
@@ -239,6 +252,7 @@ class LoopHistory:
         """Move past a loop's record and return it, or past all if the loop comes after them.
 
         Returns None too, and stays where it is, for a finished round that has no record of its own.
+        `statement` is the `former_place` of `begin`.
         """
         last = self.ahead[-1]
         if merged := self.counted.next_by_order(loop, self.ahead):
@@ -261,6 +275,8 @@ class LoopHistory:
             # lost.
             if saved is None and (loop.has_batches or last.has_batches):
                 raise misfit(last, loop)
+            # One of the two may differ within the same round: `number` if the program leaves out
+            # finished rounds, and `outer` if an edit has added or removed a `for`.
             is_other_round = loop.number != last.number and loop.outer != last.outer
             if loop.limits != last.limits or is_other_round:
                 self._warn(
@@ -270,6 +286,7 @@ class LoopHistory:
                 )
         index = len(self.ahead) if saved is None else self.ahead.index(saved)
         skipped = self.ahead[:index]
+        # A finished loop without an `end` is empty by its total, and so cannot be trained again.
         self._skipped_names |= {one.name: one for one in skipped if one.name and one.end}
         # Records that this start has left out stay, since the next start may call their loops.
         self.records += skipped
@@ -300,6 +317,7 @@ class LoopHistory:
             return saved.total == loop.total
         if not saved.has_batches and saved.end is None:  # a mere counter
             return saved is self.ahead[-1]
+        # A merged record also fits the counters of the iterations that it stands for.
         outer = loop.outer if may_jump and self.counted.covers(saved, loop) else saved.outer
         rounds = ((outer, loop.outer), (saved.words, loop.words))
         # If an edit has added or removed a `for`, the values cannot be compared, and order decides.
@@ -317,6 +335,7 @@ class LoopHistory:
             if any(content) and content == [self._saved_contents.get(path) for path in saved.paths]
         ]
         best = max(copies or fitting, key=lambda saved: _common_ends(saved, loop), default=None)
+        # Several files with equal content do not tell which of them this is; a common name does.
         if best is None or len(copies) == 1 or _common_ends(best, loop):
             return best
         # No content has decided. Names cannot tell a temporary copy of a finished file from the
@@ -337,13 +356,19 @@ class LoopHistory:
 
         A resume does not repeat the decision to `break`, so the outer loop goes on to rounds that
         the first start never made. These must stay empty, and not count as new loops.
+
+        `statement` is the `former_place` of `begin`: unlike the place, it ignores the name.
         """
         last = self.ahead[-1]
         is_merged = any(self.counted.covers(saved, loop) for saved in self.ahead)
+        # The limit ends an endless outer loop. Merged rounds were really made, however many.
         if loop.number > last.number + MAX_LEFT_OUT and not is_merged:
             raise misfit(last, loop)
-        if loop.name and loop.outer and statement == self._latest_statement:  # a name each round
+        # With a name for each round, a further round has an unknown place, but the same statement.
+        if loop.name and loop.outer and statement == self._latest_statement:
             return True
+        # New batches cannot come after the checkpoint's loop while that is unfinished, so this
+        # round must lie before it, even as its statement's first call.
         cannot_follow = loop.has_batches and not last.has_ended(self._step)
         return loop.place in self._saved_places and (loop.place in self.called or cannot_follow)
 

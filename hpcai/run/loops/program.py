@@ -4,6 +4,8 @@ A restart runs the program from its first line. It *catches up* while it passes 
 which yield nothing, and *arrives* at the loop that wrote the checkpoint. The code between the loops
 runs again meanwhile, so the state is final only on arrival. A *branch* is a run that begins at
 another run's checkpoint (`job.source.origin`). loops.py defines a loop's *place*.
+
+`steps.first < 0` means that this start has made no step yet.
 """
 
 from __future__ import annotations
@@ -173,6 +175,7 @@ class LoopProgram:
                 self.unread |= replaced
         for name in state.keys() - new.keys():
             value = state[name]
+            # Before the first loop a new value may be meant, as a changed setting is.
             if self.loops.calls:
                 self.require_read([name])
             # Between finished loops the checkpoint's values stay, except for counters.
@@ -198,6 +201,7 @@ class LoopProgram:
         """
         if unread := self.unread.keys() & names:
             with self._job.errors_of_all_ranks():
+                # `min`, since a set's order differs between processes, and all must name the same.
                 raise UsageError(_not_taken(min(unread)))
 
     def require_positions(self, positions: dict[str, Any]) -> Iterator[int]:
@@ -245,7 +249,10 @@ class LoopProgram:
     def begin(
         self, loop: LoopRecord, caller: FrameType, loader: Any = None, data: str | None = None
     ) -> int | None:
-        """Record a loop, and end a resume at the checkpoint's. Return the step that it ends at."""
+        """Record a loop, and end a resume at the checkpoint's. Return the step that it ends at.
+
+        `loader` and `data` are as for `Run.batches`. The result is None if the end is not known.
+        """
         job = self._job
         loops = self.loops
         saved, site = self._record(loop, caller, loader)
@@ -366,6 +373,7 @@ class LoopProgram:
         loop.place = loop.name or site.place
         loop.outer = list(site.outer)
         loop.labels = [shortened(label) for label in site.labels]
+        # Files are read only if a checkpoint will store their digests, or has some to compare.
         if loop.paths and (job.folder or loops.ahead):
             loops.contents |= self._contents_of(loop.paths)
         # The first start warns already, since after a resume the code has run twice.
@@ -402,6 +410,7 @@ class LoopProgram:
             self.tracked.optional |= outer.names
         if not loops.is_catching_up:
             self._arrive(record, site, caller, has_data=True)
+        # Whether this start makes a step shows only within the epoch, whose loops may be finished.
         self.steps.prepare(None, makes_step=False)
         # After a loop that a resume skips, `run.epoch` is its last epoch, as in the first start.
         self._epochs.outer_epoch = max(0, outer.done - 1)
@@ -427,7 +436,10 @@ class LoopProgram:
         self._job.is_concluded = True
 
     def _end_epoch(self, is_left: bool) -> bool:
-        """Count the epoch of the innermost `Run.epochs`. Return whether that loop has ended."""
+        """Count the epoch of the innermost `Run.epochs`. Return whether that loop has ended.
+
+        `is_left`: the program has left the loop by `break`, so it ends whatever items remain.
+        """
         outer = self.outer[-1]
         if outer.loops and (missing := outer.names - outer.tracked_before_loop):
             self._warn(
@@ -489,13 +501,17 @@ class LoopProgram:
     def _arrive(
         self, loop: LoopRecord, site: call_site.LoopSite, caller: FrameType, has_data: bool
     ) -> None:
-        """Complete the state, if this is the checkpoint's loop or the first of a fresh run."""
+        """Complete the state, if this is the checkpoint's loop or the first of a fresh run.
+
+        `has_data`: checkpoints hold a position in the data, so the program need not skip batches.
+        """
         job = self._job
         is_later = bool(loop.number or self.outer)
         if is_later and self.tracked.resumption() is None:
             return
         may_skip_batches = job.has_resumed and not has_data and not loop.has_ended(job.step)
-        # A program that skips to its place in an epoch needs that epoch's shuffle again.
+        # A program that skips to its place in an epoch needs that epoch's shuffle again. Its loop
+        # lies in a `for`, and its total is whole epochs, as in steps((epoch + 1) * len(loader)).
         is_epoch = loop.outer and any((loop.total or 1) % n == 0 for n in site.sliced_epochs)
         shuffling = [generators.global_ones()["torch"]] if may_skip_batches and is_epoch else []
         # So PyTorch's generator stays as the program has seeded it, although `seal` restores it.
@@ -622,6 +638,7 @@ class LoopProgram:
         if made > 2:
             return
         self.tracked.after_early_step(job.step - self.steps.first, is_saved=job.saver is not None)
+        # Only where the restored arrays differ does ignoring them lose any training.
         for name in filter(self.unread.get, self.unread):
             self._warn(_not_taken(name))
 
@@ -654,6 +671,7 @@ class LoopProgram:
             return
         loop = self.loops.records[-1]
         is_stopped = loop.end and not self._is_complete(loop)
+        # With resume=PATH, the program has asked for a finished state.
         if self.steps.first < 0 and self._folder_key() in _finished_folders and not job.origin:
             self._warn(
                 "No step was made: an earlier hpcai.Run of this program has finished in "
