@@ -200,6 +200,7 @@ class Communicator:
             raise UsageError(
                 "comm.mpi expected ranks that are MPI processes, got threads; use hpcai.init()"
             )
+        # The job encrypts, and the program's own MPI calls would bypass TLS.
         if self.transport.route is not None:
             raise identity.refusal(
                 "comm.mpi",
@@ -355,6 +356,7 @@ class Communicator:
         if not isinstance(x, xp.ndarray):
             raise TypeError(f"adopt expected a numpy array, got {type(x).__name__}")
         with gpu_of(x):
+            # cupy allocates on the current GPU, which need not be that of `x`.
             symmetric = self.symmetric_empty(x.shape, x.dtype, xp)
             symmetric[...] = x
         return symmetric
@@ -579,6 +581,7 @@ class Communicator:
 
     def repeat_rounding(self, kind: str, x: Array, op: str, root: int, out: Any) -> bool:
         """Internal: as `repeat`, with the reductions of `reduce_rounding`."""
+        # Only a reduction has no root, whose place the request can take. A broadcast needs its own.
         if x.itemsize == 2 and kind in checks.REDUCING:
             root = self._rounding(x, op)
         return self.repeat(kind, x, op, root, out)
@@ -590,6 +593,7 @@ class Communicator:
         # With unequal groups, the rounded parts of the largest f16 can add up to infinity.
         if op == "mean" and x.dtype == np.float16 and not to_owners.has_equal_groups(self.layout):
             return 0
+        # "max" and "min" need no request: rounding cannot change them (see `runner.call_of`).
         return schedule.MAY_ROUND if op in ("sum", "mean") else 0
 
     def _checked(
@@ -624,6 +628,7 @@ class Communicator:
             return cast(Request, BorrowedRequest(request, borrowed))
         executor = of_this_thread() if self.transport.serves_threads() else Deferred()
         reduce = partial(self.allreduce, algorithm=algorithm)
+        # `allreduce` refuses a strided vector in place, but accepts one as `out`.
         if checks.needs_c_order("allreduce", x):
             reduce = partial(reduce, out=x)  # which may be a strided vector
         return Request(executor, reduce, x, op)

@@ -126,6 +126,7 @@ class CompressedCall:
         """The elements that a residual must have; the kernels do not check its bounds."""
         if self.held is not None:
             return sum(stop - start for start, stop in self.held)
+        # An array's position plus its length is its end in the residual.
         return max(map(sum, itertools.chain(*self.runs)), default=0)
 
     @functools.cached_property
@@ -224,6 +225,7 @@ def encoded_pieces(layout: NodeLayout, rank: int, call: CompressedCall) -> Array
     if call.kind == "allreduce":
         shares = [_share(place, spans) for spans in _cut_stages(place, call)]
     else:
+        # A node encodes its terms of every node's chunks, not only of its own.
         shares = [_chunks(place, call, ranks, place.rail_index) for ranks in place.layout.nodes]
     return call.pieces(itertools.chain(*shares))
 
@@ -234,6 +236,7 @@ def payload_bytes(layout: NodeLayout, call: CompressedCall) -> int:
 
     They are counted in the real shares, since each piece ends with a padded record.
     """
+    # Every node encodes each element once, so the first node stands for all.
     place = place_of(layout, 0, call)
     senders = [place.layout.nodes[0][local_rank] for local_rank in place.rail_ranks]
     pieces = np.concatenate([encoded_pieces(layout, rank, call) for rank in senders])
@@ -381,6 +384,7 @@ def _pipeline(
     is_exchange = len(place.layout.nodes) == 2 and call.kind == "allreduce"
 
     def turns(index: int, stage: _Stage) -> Iterator[bool]:
+        # Yields True at each pause, so that `next(current, False)` tells a pause from the end.
         on_node = stage.spans if place.local_size > 1 else ()
         builder.on_node_each("reduce_scatter", on_node, F32_BYTES, place.rail_ranks)
         if rail is None:
@@ -394,6 +398,7 @@ def _pipeline(
     waiting = itertools.starmap(turns, enumerate(stages))
     active: deque[Iterator[bool]] = deque()
     while True:
+        # A new stage goes before the older ones, so that its messages travel while they are coded.
         starting = next(waiting, None) if len(active) < depth else None
         if starting is None and not active:
             return
@@ -435,6 +440,7 @@ class _Records:
         self._call = call
         self._blocks = call.in_residual(stage.blocks)
         self._owners = stage.owners
+        # The divisor of the mean: the records hold sums over all ranks, not over the rail's.
         self._ranks = ranks
         self._slot = slot
         # A CPU codes each message when it is due. A GPU takes fewer, longer kernels.
@@ -462,6 +468,7 @@ class _Records:
         rail = self._rail
         # In the order of their owners' distances, the blocks of each message are adjacent.
         distances = (self._owners - rail.position) % rail.size
+        # Stable, since records carry no index: all nodes must order an owner's blocks alike.
         order = np.argsort(distances, kind="stable")
         self._blocks = self._blocks[order]
         bounds = np.searchsorted(distances[order], np.arange(rail.size + 1)).tolist()
@@ -569,6 +576,8 @@ def _joined(blocks: Array) -> tuple[Span, Array]:
     Consecutive whole blocks become one piece, so that a plan keeps no row for each block.
     """
     buffers, offsets, positions, lengths = blocks.T
+    # Neighbors in memory may lie apart in the residual. And a short block must end its piece, since
+    # a kernel cuts a piece into whole blocks from its start.
     continues = (
         (np.diff(offsets) == BLOCK) & (np.diff(positions) == BLOCK) & (lengths[:-1] == BLOCK)
     )

@@ -161,6 +161,7 @@ class Place:
         layout = self.layout
         pacing = builder.pacing
         shortest: float = pacing.column_bytes
+        # With cross-memory attach each rail sums its own part of a column; see SHORTEST_WINDOW.
         if node_counter.suits_attach("reduce_scatter", layout.domains):
             shortest *= max(1, self.rails * SHORTEST_WINDOW)
         column_bytes = nbytes / rail_algorithm.column_count(len(layout.nodes))
@@ -245,6 +246,7 @@ def allreduce(builder: Builder, place: Place, call: Call, rail_algorithm: RailAl
     node_divisor = _node_divisor(place, call)
     nodes = len(place.layout.nodes)
     rail = place.followed_rail
+    # A GPU's pacing asks for longer blocks, since each block costs it launches and waits.
     block_bytes = max(_block_bytes(place, call), builder.pacing.block_bytes)
     node = place.node_side(builder, min(call.array.nbytes, block_bytes), rail_algorithm)
     block_count = ceil_div(call.length * call.fold_itemsize, block_bytes)
@@ -265,6 +267,7 @@ def allreduce(builder: Builder, place: Place, call: Call, rail_algorithm: RailAl
             node.summed = ChunkGrid.even(sums, call.fold_itemsize, place.rails, nodes)
             node.gathered = ChunkGrid.even(block, call.itemsize, place.rails, nodes)
         elif place.rail_index is None:
+            # Without columns no collective of the node lies between the rail's steps.
             return
         own_part = place.rail_part(block, call.itemsize)
         results = own_part.cut(nodes, call.itemsize)
@@ -326,6 +329,7 @@ def broadcast(builder: Builder, place: Place, call: Call, rail_algorithm: RailAl
     rail = place.rail
     block_bytes = BYTES_PER_PEER * len(place.layout.nodes) * place.rails
     block_bytes = max(block_bytes, builder.pacing.block_bytes)
+    # With one rank on each node every rank is on the rail, so one block is enough.
     block_count = ceil_div(call.array.nbytes, block_bytes) if place.layout.largest > 1 else 1
     for block in call.array.cut(block_count, 1):
         if place.node == root_node:
@@ -359,6 +363,7 @@ def reduce_scatter(
     # node. So they are sorted into a table first.
     for table in _tables(builder, place, call):
         side = place.node_side(builder, table.span.nbytes, rail_algorithm)
+        # to_owners sends all chunks at once, so the node cannot sum them column by column.
         if side is not None and not sends_16_bits:
             builder.wait_for_all()  # the table before may still be sent
             side.summed = table.grid()
@@ -385,6 +390,7 @@ def reduce_scatter(
             place.spread(builder, table.of_node, call.fold_itemsize)
             slot = table.own_slot()
         piece = table.own_piece()
+        # The slot may be longer than the piece, and may hold f32, which this copy rounds.
         builder.copy(piece, slot.at(0, piece.nbytes // call.itemsize * call.fold_itemsize))
 
 
@@ -404,6 +410,7 @@ def _reduce_scatter_from_array(builder: Builder, place: Place, call: Call, node:
     """
     whole = ChunkGrid.by_rank(call.array, call.itemsize, place.layout)
     blocks = ceil_div(whole.longest * len(place.layout.nodes), BLOCK_BYTES)
+    # Every block asks for this one length, so that all blocks share their scratch memory.
     longest = ceil_div(whole.longest // call.itemsize, blocks) * call.itemsize
     for block in range(blocks):
         node.summed = whole.part(block, blocks)
@@ -440,6 +447,7 @@ def allgather(builder: Builder, place: Place, call: Call, rail_algorithm: RailAl
         return
 
     def in_columns(grid: ChunkGrid, node: NodeSide) -> None:
+        # The node waits only for messages in this rank's part of the new grid (columns.py).
         builder.wait_for_all()  # the table before may have had other rows
         node.gathered = grid
         chunks = grid.row(place.rail_index)

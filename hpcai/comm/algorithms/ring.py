@@ -139,6 +139,7 @@ def _laps(
         copied: the chunks of the all-gather lap; None without that lap.
     """
     longest = max(chunk.nbytes for chunk in folded or copied or ())
+    # The node's collectives lie between the segments, so all its ranks need the same count.
     if node is not None:  # all rails cut alike
         longest = (node.summed if folded else node.gathered).longest
     # Short segments let a rank fold or forward early. An all-gather of two nodes does neither, so
@@ -150,6 +151,8 @@ def _laps(
 
     def segments(chunks: Sequence[Span], behind: int) -> list[Span]:
         """Return the segments of the chunk that is `behind` places left of this rank's."""
+        # Sums of 16-bit floats are f32. Both laps cut by elements, so that a segment of the sums is
+        # rounded into exactly one segment of the results.
         itemsize = call.fold_itemsize if chunks is folded else call.itemsize
         return chunks[(rail.position - behind) % rail.size].cut(segments_per_chunk, itemsize)
 
@@ -178,6 +181,7 @@ def _laps(
     def column(index: int) -> Column:
         """Return the column of an outgoing segment. An arrival is that of one chunk later."""
         steps, segment = divmod(index, segments_per_chunk)
+        # A reduce-scatter begins with the left neighbor's chunk, an all-gather with the own chunk.
         chunk = (rail.position - steps - bool(folded)) % rail.size
         return Column(range(chunk, chunk + 1), segment, segments_per_chunk)
 
@@ -185,10 +189,12 @@ def _laps(
         # The node sums a column just before the rail sends it or folds into it, and spreads a
         # result once it is on its way. So the node works while messages travel.
         arrival = index - window + 1
+        # The first chunk is sent without any arrival, so its segments are summed one turn ahead.
         if folded and index + 1 < segments_per_chunk:
             node.sum(column(index + 1))
         if 0 <= arrival < first_lap:
             node.sum(column(arrival + segments_per_chunk))
+        # The first window of messages is now in flight, and hides the spread that was postponed.
         if index == window - 1:
             node.finish()  # the block before
         if first_lap <= index < len(outgoing):

@@ -515,6 +515,7 @@ class Builder:
         if region is None or region.nbytes < nbytes:
             region = Span(SCRATCH, self._scratch_bytes, self._scratch_bytes + nbytes)
             self._regions[name] = region
+            # Every region begins at a cache line, and so is aligned for any dtype.
             self._scratch_bytes += round_up(nbytes, CACHE_LINE)
         return region.at(0, nbytes)
 
@@ -528,6 +529,8 @@ class Builder:
         if span.nbytes:
             self._before_reading(span)
             self._start(Send, peer, span)
+            # A plan for uneven counts is built for parts of one byte, and stretched in each call.
+            # So its spans do not show how long the message will be.
             is_long = may_grow or span.nbytes > self.pacing.segment_bytes
             match self.steps[-2:]:
                 case [Receive() as receive, send] if is_long and receive.peer == peer:
@@ -611,6 +614,7 @@ class Builder:
         MPI moves a message only while it is polled. If ranks stood at their nodes' barriers with
         messages in flight, two rails could wait for each other.
         """
+        # A step with `out` also writes there, which a wait for `span` alone would not cover.
         if self.pacing.overlaps and out is None:
             self._before_writing(span)
         else:
@@ -744,6 +748,7 @@ def pieces(n: int, parts: int, max_elements: int) -> Iterator[list[slice]]:
     chunks = [split(n, parts, i) for i in range(parts)]
     for offset in range(0, ceil_div(n, parts), step):
         yield [
+            # Parts differ in length by one, so a shorter part's last slice is short, or empty.
             slice(min(part.start + offset, part.stop), min(part.start + offset + step, part.stop))
             for part in chunks
         ]

@@ -66,6 +66,7 @@ class WorldShape(NamedTuple):
         """
         others = self.nodes - 1
         rest = self.ranks - self.rails
+        # The first nodes take the remainder, so the sizes descend and add up to `rest`.
         sizes = [ceil_div(rest - node, others) for node in range(others)]
         layout = NodeLayout.of_sizes([*sizes, self.rails])
         if self.domains < layout.largest:
@@ -87,6 +88,7 @@ def _in_two_levels(
     """Add the call's steps: shared memory on each node, and `rail_algorithm` between the nodes."""
     if call.kind == "alltoall":
         # An all-to-all has no laps. For it, halving means bundles of rows in log2 N rounds.
+        # Bundles travel between equal local ranks, so every node must have all of these.
         is_even = place.layout.smallest == place.layout.largest
         pairwise.alltoall(builder, place, call, bundled=rail_algorithm is halving and is_even)
     else:
@@ -206,6 +208,7 @@ def sends_to_owners(layout: NodeLayout, call: Call, algorithm: str) -> bool:
     It sends 16-bit floats without widening them, which the cost model, the choice of a link and the
     lossless codec must know.
     """
+    # In these two cases each rank counts as a node; see `_ring` and `build`.
     is_flat = algorithm == "ring" or len(layout.nodes) == 1
     return call.widens and to_owners.serves(layout.flat if is_flat else layout, call)
 

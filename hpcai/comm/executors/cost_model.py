@@ -158,6 +158,7 @@ def on_gpus(hosts: Constants, gpu: GpuCosts, per_node: int) -> Constants:
     A round of messages follows a kernel, for which the host must wait. In a collective on a node,
     the hosts meet twice, and each time a stream waits for the events of all ranks.
     """
+    # MPI_Allreduce was timed on host arrays, and the ASSUMED costs are those of a host's memory.
     return with_measured_node(_without_library(hosts))._replace(
         message_s=hosts.message_s + gpu.launch_s + gpu.event_s + gpu.wait_s,
         fold_byte_s=gpu.fold_byte_s,
@@ -182,6 +183,7 @@ def efficient_bytes(layout: NodeLayout, constants: Constants, extra_s: float = 0
     """
     nodes = len(layout.nodes)
     ring_steps = 2 * (nodes - 1)
+    # A node of several ranks makes a reduce-scatter before the ring, and an all-gather after it.
     node_calls = 2 if layout.largest > 1 else 0
     latency_s = ring_steps * constants.message_s + node_calls * constants.node_call_s + extra_s
     byte_s = ring_steps / nodes * constants.network_byte_s
@@ -431,18 +433,21 @@ def load(library: str, shape: WorldShape) -> tuple[Constants, str]:
 def load_nearest(per_node: int) -> tuple[str, Constants] | None:
     """Return a cache key and constants for nodes of `per_node` ranks; None if nothing is tuned.
 
-    It needs no running job. Entries of this machine come first, then those with more nodes: a login
-    node may have another processor than the job.
+    It is for forecasts, and needs no running job. Unlike `load`, it accepts the entries of other
+    machines, since a login node may have another processor than the job.
     """
     here = f" on {tuning_cache.machine()};"
 
     def preference(name: str) -> tuple[bool, int]:
+        # Another processor has other costs, so its entry is only a fallback. A forecast is usually
+        # for more nodes than any tuning had, so the tuning with the most is the nearest.
         _, nodes = _ranks_and_nodes(name)
         return here in name, nodes
 
     tuned = _read()
     if not tuned:
         return None
+    # Sorted, so that a tie does not depend on the order of tunings.
     name = max(sorted(tuned), key=preference)
     return name, _for_other_job(name, tuned[name], per_node)
 
@@ -490,6 +495,8 @@ def _read() -> dict[str, Constants]:
     """Return the cache's constants by key. An entry of FILE replaces one of OLD_FILE."""
 
     def parse(entry: Mapping[str, Any]) -> Constants:
+        # A value that is no number, or a field of a newer version, raises here. The cache then
+        # skips that entry, and the job still runs.
         return Constants(**{name: float(value) for name, value in entry.items()})
 
     return tuning_cache.read(OLD_FILE, parse) | tuning_cache.read(FILE, parse)

@@ -109,6 +109,8 @@ class Dispatch:
 
         It is apart from `__init__` because it can stall, and the watchdog then reads this object.
         """
+        # is_whole: whether these ranks are the whole job or one of its nodes, and so may fold in
+        # the order of NUMA domains. is_flat: whether each rank counts as a node.
         self.layout = splitting.find_layout(self.transport, is_whole)
         if is_flat:
             self.layout = self.layout.flat
@@ -346,6 +348,7 @@ class Dispatch:
             return
         executor = self._runner.executor
         if status := executor.run(plan.routine, plan.digest, (array, source), plan.call.kind):
+            # A plan outlives its arrays and keeps only a template, so the report needs `shown`.
             self.fail(status, plan.call._replace(x=shown))
 
     def allow_repeats(self, plan: Plan, x: Any, out: Any) -> None:
@@ -362,6 +365,8 @@ class Dispatch:
             return False
         # The fast path keeps no record. For the report, rebuild it from the array that was
         # compared.
+        # A reduce-scatter's `out` is only one chunk, and only the root of a reduce or a gather has
+        # one. So these calls compare their input.
         compares_input = out is None or kind in ("reduce_scatter", "reduce", "gather")
         compared = foreign.viewed(x if compares_input else out)
         if status == node.FOR_MPI:

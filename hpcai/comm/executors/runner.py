@@ -108,9 +108,11 @@ class Runner:
             self._join_node()
         self._shape = table.WorldShape.of(self.layout)
         self._eager_bytes = 0
+        # Only a ring of two ranks sends halves, which `choose` uses to stay below the eager limit.
         if memory is None and layout.size == 2:
             self._eager_bytes = links.eager_bytes(transport)
         self.why_python = native_executor.why_not(transport)
+        # The native executor runs a node's steps only in shared memory.
         if self.node_transport is not None and self.memory is None:
             self.why_python = self.why_python or "the ranks of this node share no memory"
         has_two_levels = memory is None and self.layout.largest > 1
@@ -242,14 +244,17 @@ class Runner:
             is_ring = all(
                 self._choose_f32(length) == "hierarchical" for length in set(call.lengths)
             )
+        # The name only selects the link. `schedule` builds such a call without regard to it.
         algorithm = "hierarchical" if is_ring else "halving_doubling"
         execute = partial(
             self._execute, call, arrays, "", algorithm, checks.COMPRESSED, random_key=random_key
         )
         if call.is_exact:
+            # Plain f32 may take every link, also the lossless codec.
             return self._run_long(key, whole, F32, algorithm, execute)
         if links.is_long(whole, algorithm):
             # Records are bytes in reused memory: neither for the lossless codec nor for zero-copy.
+            # A call of no bytes stays below the minimum sizes of both.
             return self._run_long(key, Call(call.kind), NOTHING.dtype, algorithm, execute)
         return execute(checks.digest(key), Way())
 
@@ -389,6 +394,7 @@ def run_library(transport: Transport, x: Array, op: str) -> None:
     # A program may have set its processor to flush subnormal numbers, which must not change a sum.
     assert isinstance(transport, MpiTransport)
     native.in_default_float_mode(transport.library_allreduce, x, op)
+    # For "max" and "min" floats travel as integers, which give equal NaNs (mpi/reductions.py).
     if op in ("sum", "mean", "prod") and x.dtype.kind not in "iu":
         native.unify_nans(x)
 

@@ -108,6 +108,8 @@ class GpuExecutor:
         self._staged = staged
         self._nccl = nccl
         self._staging = pinned.Staging(transport, xp)
+        # Both ends must cut a message alike, so one pacing serves all peers, even if some are
+        # staged.
         self.pacing = STAGED_PACING if len(staged) == transport.size else DEVICE_PACING
         if nccl is not None:
             self.pacing = NCCL_PACING
@@ -196,6 +198,7 @@ class GpuExecutor:
                         x, at(out), at(left), at(right), out.nbytes, fold_dtype, op, divisor
                     )
                 case Code(values, table, terms, records, divisor):
+                    # The table lies on the GPU, so the host counts the blocks by their records.
                     blocks = (records or terms[0]).nbytes // wire.record_bytes(schedule.form)
                     operands = schedule.form, table, blocks, bases[SCRATCH], at(values)
                     if records is None:
@@ -238,6 +241,8 @@ def _shares_fence(actions: Sequence[Action], index: int, kind: str) -> bool:
     last all-gather. The schedule's `joins` says which steps belong together. Adjacency would not,
     since a rank without a rail has no steps between two stages, and all ranks must fence alike.
     """
+    # `joins` marks the later of two steps. An all-gather's fence follows its kernel, so it can be
+    # left out if the next step joins.
     later = index + 1 if kind == "allgather" else index
     action = actions[later] if later < len(actions) else None
     return isinstance(action, NodeSteps) and action.first.joins

@@ -169,6 +169,7 @@ class NodeGpus:
 
         def copy_around(index: int, stream: Any) -> None:
             """Copy out the piece before this one, and copy in the next."""
+            # Both pieces use the same half, so the results must leave before the inputs arrive.
             half = halves[(index + 1) % 2]
             for in_array, in_segment, nbytes in pieces[index - 1].results if index > 0 else ():
                 memory.copy(xp, address + in_array, half + in_segment, nbytes, stream)
@@ -176,6 +177,7 @@ class NodeGpus:
                 for in_array, in_segment, nbytes in pieces[index + 1].inputs:
                     memory.copy(xp, half + in_segment, address + in_array, nbytes, stream)
 
+        # Only copies in the first piece. It stays on this stream, since no kernel could overlap it.
         copy_around(-1, current)
         for index, piece in enumerate(pieces):
             # A single piece has nothing to overlap, and saves the events of a second stream.
@@ -211,6 +213,7 @@ def _pieces(
         chunks = _byte_ranges(slices, itemsize)
         inputs = _coalesce(chunks)
         results = inputs
+        # Not strict: an ELEMENTWISE call has one slice for all owners, and does not use `local`.
         local = [chunk for owner, chunk in zip(call.owners, chunks, strict=False) if owner == rank]
         if call.kind == "reduce_scatter":
             results = local

@@ -156,6 +156,7 @@ def connect(transport: Transport, rail: Rail | None) -> TcpConnections | None:
         rail: None on a rank that is on none.
     Returns: None on all ranks if any rank cannot connect.
     """
+    # The listener and both connections each take a file descriptor.
     descriptors.make_room()
     allowed = interfaces.allowed()
     # `allowed` is None without limits, and empty if the limits leave this host no interface.
@@ -167,6 +168,7 @@ def connect(transport: Transport, rail: Rail | None) -> TcpConnections | None:
         lacks_interface = rail is not None and allowed == {} and is_interface_named
         allows_zero_copy = os.environ.get("HPCAI_ZERO_COPY") != "0"
         local_terms = Terms(
+            # Every rank draws a key, so that rank 0's needs no broadcast beside this all-reduce.
             key=secrets.token_bytes(keyed.DIGEST_BYTES),
             can_listen=rail is None or listener is not None,
             has_zero_copy=allows_zero_copy and native.kernels().Executor.has_zero_copy(),
@@ -205,6 +207,7 @@ def _handshake(
     if rail is None or listener is None:
         # A rank on no rail only takes part in the two votes.
         all_dialed = votes.all_true(transport, True)
+        # The other ranks skip the second vote if the first has failed, so this rank must too.
         all_accepted = all_dialed and votes.all_true(transport, True)
         return [] if all_accepted else None
     rank = transport.rank
@@ -215,6 +218,8 @@ def _handshake(
     if not all_dialed or outgoing is None:
         return None
     incoming = _accept(listener, key, _hello(key, rail.peer(-1), rank), opened)
+    # Accept first: the right neighbor replies only within its own `_accept`, so ranks that all
+    # waited for a reply would wait in a circle.
     is_connected = incoming is not None and _verify_reply(outgoing, key, hello)
     all_accepted = votes.all_true(transport, is_connected)
     if not all_accepted or incoming is None:

@@ -81,6 +81,7 @@ NOISE_UNIT = np.float32(2.0**-32 - 2.0**-46)
 
 def record_bytes(form: str) -> int:
     """Return the bytes of a block on the wire."""
+    # An f32 scale, and then the levels.
     return 4 + BLOCK * BITS[form] // 8
 
 
@@ -89,27 +90,35 @@ def encode(
     form: str, table: Array, scratch: Array, x: Array, residual: Array | None, out: Array, key: int
 ) -> None:
     """out = the records of x + residual + the terms; residual = what they leave out."""
+    # Blocks that are not finite are computed too and marked afterwards, hence the `errstate`.
     for records, in_x, in_residual, terms in _pieces(form, table, scratch):
         values = x[in_x] if residual is None else x[in_x] + residual[in_residual]
         for term in terms:
             values = values + _decoded(form, term)[: values.size]
         rows = in_blocks(values)
         scales = _scales(form, rows, values.size)
+        # The inverse of a subnormal scale could overflow. Such a block stays in the residual.
         scales[scales < SMALLEST_SCALE] = 0
+        # The kernels multiply by the inverse; a division would give other bits.
         rows_scaled = rows * np.where(scales > 0, 1 / scales, 0)[:, None]
         if form in STOCHASTIC:
+            # One hash for each block, and cheap steps from there. The hash takes the block's
+            # position, so the noise does not depend on how a schedule cuts its steps.
             starts = np.arange(in_residual.start, in_residual.stop, BLOCK).astype(np.uint32)
             steps = np.arange(BLOCK, dtype=np.uint32) * np.uint32(GOLDEN_RATIO)
             random = random_bits(key, starts)[:, None] + steps
             rows_scaled += random.view(np.int32).astype(np.float32) * NOISE_UNIT
+        # Neighboring elements lie in neighboring words, so the kernels pack without shuffles.
         fields = _codes(form, rows_scaled).reshape(len(rows), 32 // BITS[form], -1)
         words = np.bitwise_or.reduce(fields << _shifts(form), axis=1)
+        # Such a block decodes to NaN, since an error on one rank would leave the others waiting.
         is_finite = abs(rows).max(1) < 2.0**127
         scales[~is_finite] = np.nan
         words[~is_finite] = 0
         out[records] = np.column_stack([scales.view(np.uint32), words]).ravel().view(np.uint8)
         if residual is not None:
             errors = values - _decoded(form, out[records])[: values.size]
+            # A NaN in the residual would spoil all later steps, so its block keeps the old values.
             np.copyto(residual[in_residual], errors, where=~np.isnan(errors))
 
 
@@ -118,6 +127,7 @@ def decode(form: str, table: Array, scratch: Array, x: Array, divisor: int) -> N
     """x = the sum of the terms / divisor."""
     for _, in_x, _, terms in _pieces(form, table, scratch):
         first, *others = (_decoded(form, term, divisor) for term in terms)
+        # The sum starts from the first term, since a start of 0 would turn -0.0 into 0.0.
         x[in_x] = sum(others, first)[: in_x.stop - in_x.start]
 
 
@@ -125,6 +135,7 @@ def _pieces(
     form: str, table: Array, scratch: Array
 ) -> Iterator[tuple[slice, slice, slice, list[Array]]]:
     """Yield each piece's slices of the records, of x and of the residual, and its terms."""
+    # The table is [number of pieces, number of terms, *terms, *pieces]; see `table` in ops/wire.py.
     offsets, pieces = np.split(table[2:], [table[1]])
     for first, offset, position, length in pieces.reshape(-1, 4).tolist():
         stop = first + ceil_div(length, BLOCK)
@@ -137,15 +148,19 @@ def _scales(form: str, rows: Array, n: int) -> Array:
     """Return the scale of each block. n: the elements without the padding."""
     absmax = abs(rows).max(1)
     if form == "bf16":
+        # bf16 has the range of f32, and needs no scale.
         return np.ones_like(absmax)
     if form == "fp16":  # the power of two that puts the largest magnitude just below 2**15
+        # A power of two changes no mantissa, and the margin keeps rounding from overflowing.
         return np.ldexp(np.sign(absmax), np.frexp(absmax)[1] - 15)
     if form != "sign":
         return absmax / np.float32(FORMATS[form].largest)
     # The mean magnitude, added in the order of a GPU's warp.
+    # That order gives CPUs and GPUs the same bits. Dividing first keeps the sum finite.
     sums = (abs(rows) / BLOCK).reshape(len(rows), -1, 32).cumsum(1)[:, -1]
     while sums.shape[1] > 1:
         sums = np.add(*np.hsplit(sums, 2))
+    # The zeros that pad the last block must not lower its mean.
     lengths = np.minimum(BLOCK, np.arange(n, 0, -BLOCK))
     return sums[:, 0] / (lengths / BLOCK).astype(np.float32)
 
@@ -156,6 +171,7 @@ def _codes(form: str, x: Array) -> Array:
         return np.signbit(x).astype(np.uint32)
     if form in FLOATS:
         return x.astype(FLOATS[form]).view(f"u{BITS[form] // 8}").astype(np.uint32)
+    # Two's complement, cut to the field, so that a negative level sets no bit of its neighbors.
     return np.rint(x).astype(np.int32).view(np.uint32) % (1 << BITS[form])
 
 
@@ -169,7 +185,9 @@ def _decoded(form: str, records: Array, divisor: int = 1) -> Array:
     elif form in FLOATS:
         levels = codes.astype(f"u{bits // 8}").view(FLOATS[form])
     else:
+        # The signed shift back extends the field's sign.
         levels = (codes << (32 - bits)).view(np.int32) >> (32 - bits)
+    # The divisor joins the scale, as in the kernels, where a mean then costs no further operation.
     scales = np.float32(1) / np.float32(divisor) * words[:, :1].view(np.float32)
     return (scales * levels.astype(np.float32)).ravel()
 

@@ -110,6 +110,7 @@ class BucketPart:
         xp = namespace(x)
         self.state = self.reducer.init(x)
         length = x.size
+        # Only a wire format, or a reducer with a `keep_chunk`, can use a shortened residual.
         if comm is not None and (self.call or keep_chunk_of(self.reducer)):
             layout = layout_of(comm)
             if isinstance(self.state, ScatterState):
@@ -276,6 +277,7 @@ class BucketReducer:
                 self._reduce_with_exempt(x, comm, uncoded)
             else:
                 self._reduce_parts(x, comm, apart, uncoded)
+        # A step of the warm-up runs no codec, so it has not made those checks.
         if namespace(x) is not np and self.steps >= self.warmup:
             self._last_layout = layout
         self.steps += 1
@@ -443,6 +445,7 @@ class BucketReducer:
         Counters of another shape, as after another --compress, are ignored.
         """
         restored = with_counters(self._stored_form(), saved)
+        # A single part is stored without the tuple of parts; see `_stored_form`.
         if len(self.parts) <= 1:
             restored = [restored]
         for part, (steps, state) in zip(self.parts, restored, strict=True):

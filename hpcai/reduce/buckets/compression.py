@@ -109,6 +109,8 @@ def _exempt_slots(codecs: dict[Slot, str | Codec]) -> list[Slot]:
     """
     exempt = [slot for slot, codec in codecs.items() if codec == "none"]
     others = set(map(str, codecs.values())) - {"none"}
+    # Scattering all n elements sends n, and an all-reduce of the n - e coded ones 2 (n - e). The e
+    # exact ones take an all-reduce either way, so the break-even point is e = n / 2.
     are_few = 2 * sum(prod(slot.shape) for slot in exempt) < sum(
         prod(slot.shape) for slot in codecs
     )

@@ -138,6 +138,8 @@ class GradientEngine:
         if compress == "reproducible":  # an all-reduce of floats would depend on the topology
             counts |= {"min_elements": 0, "warmup_steps": 0}
             shortest = 0
+        # With `bucket_bytes`, since counters are by bucket. A Codec gives its name, which can be
+        # saved.
         self.settings = {"compress": getattr(compress, "name", compress), **counts}
         self._compress = compress
         self._shortest = shortest
@@ -252,6 +254,8 @@ class GradientEngine:
         for number, reducer in enumerate(group.reducers, len(self._reducers())):
             if number < len(state.counters):
                 reducer.load_counters(state.counters[number])
+            # A state that was converted from one for each parameter has PowerSGD's factors under
+            # the arrays' names, and not by bucket (torch/gradients/compressed.py).
             of_arrays = (state.shared[name] for name in reducer.names if name in state.shared)
             for index, array in enumerate(reducer.shared_arrays()):
                 stored = state.shared.get(f"{number}.{index}", next(of_arrays, None))
