@@ -34,7 +34,7 @@ def python(*arguments, folder=PACKAGE.parent):
 
 def test_every_command_is_listed():
     packages = {
-        ".".join(path.parent.relative_to(PACKAGE).parts)
+        ".".join(path.parent.relative_to(PACKAGE).parts).removeprefix("tools.")
         for path in PACKAGE.glob("*/**/__main__.py")
     }
     assert set(COMMANDS) == packages | {"generate"}

@@ -52,7 +52,7 @@ import hpcai
 assert (len(sys.meta_path), sys.path_hooks, multiprocessing.Process.start) == before
 import hpcai.comm.base.layout
 listed = {path for path, finder in sys.path_importer_cache.items() if "Listed" in str(type(finder))}
-assert listed == {hpcai.__path__[0] + name for name in ("", "/core", "/comm", "/comm/base")}, listed
+assert listed == {hpcai.__path__[0] + name for name in ("", "/common", "/comm", "/comm/base")}, listed
 """
     kept = {
         name: value for name, value in environment().items() if name not in importing.RANK_VARIABLES

@@ -19,7 +19,7 @@ from hpcai.run.queue import requeue, signals
 def codes(monkeypatch, tmp_path):
     """The exit codes that were asked for in place of 1."""
     monkeypatch.setenv("HPCAI_JOB_FILE", str(tmp_path / "job"))
-    monkeypatch.setattr(requeue.job, "replace_failure_code", (asked := []).append)
+    monkeypatch.setattr(requeue.ending, "replace_failure_code", (asked := []).append)
     yield asked
     requeue._allocation_of.cache_clear()
 

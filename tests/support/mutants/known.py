@@ -73,7 +73,7 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         "for row, payload in zip(rows, payloads, strict=False):",
     ): "one is made of the other",
     (
-        "hpcai/data/files.py",
+        "hpcai/data/safe_files.py",
         "while part := content.read(1 << 20):",
         "while part := content.read(2 << 20):",
     ): "how much is done at a time",

@@ -4,7 +4,7 @@ import contextlib
 import threading
 
 from hpcai.comm import threads
-from hpcai.comm.jobs import job
+from hpcai.comm.jobs import elastic
 from hpcai.comm.jobs.rank_failure import Membership
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.comm.watchdog import timeouts
@@ -51,7 +51,7 @@ def train_and_lose(monkeypatch, ranks, victim, chosen, module, name, call):
         (recover, "check"),
         (Membership, "prepare"),
         (ThreadTransport, "revoke"),
-        (job, "adopt"),
+        (elastic, "adopt"),
         (timeouts, "survive_timeouts"),
         (timeouts, "start_watchdog"),
     ):

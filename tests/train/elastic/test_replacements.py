@@ -277,7 +277,7 @@ def test_a_joining_rank_leaves_signals_to_the_others(monkeypatch):
         raise ConnectionError("no parents")
 
     monkeypatch.setattr(join.timeouts, "survive_timeouts", lambda: None)
-    monkeypatch.setattr(join.job, "merge_with_parents", merge_under_signals)
+    monkeypatch.setattr(join.elastic, "merge_with_parents", merge_under_signals)
     in_place_of_defaults = dict.fromkeys(numbers, lambda number, frame: fatal.append(number))
     with (
         handlers.handling(in_place_of_defaults),

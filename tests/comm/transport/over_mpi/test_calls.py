@@ -611,7 +611,7 @@ def test_a_rank_that_alone_gets_no_route_releases_the_others(
     error = LaunchError("no route")
     error.everywhere = everywhere
     monkeypatch.setenv(ulfm.ENABLED, survives)
-    monkeypatch.setattr(mpi_transport, "meet", Mock(side_effect=error))
+    monkeypatch.setattr("hpcai.comm.transport.tls.route.meet", Mock(side_effect=error))
     transport = MpiTransport(mocked())
     with pytest.raises(LaunchError, match="no route"):
         transport._make_route()
