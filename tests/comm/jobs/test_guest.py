@@ -141,7 +141,7 @@ def test_communicators_that_the_host_has_freed_leave_nothing_behind(MPI):
         host.Free()
         del comm
         gc.collect()
-        return handle, (len(guest._families), len(watch.guests))
+        return handle, (len(guest.guest_families), len(watch.guests))
 
     counts(), counts()
     (first, before), (second, _), (_, after) = counts(), counts(), counts()
