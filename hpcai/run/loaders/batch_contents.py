@@ -39,6 +39,7 @@ Contents = list[tuple[Any, Any]]
 @advisory(str)
 def digest_of(batch: Any) -> str:
     """Return a digest of a batch, in a time that does not depend on its size."""
+    # A digest copies nothing, so unlike `contents_of` it can enter objects of any class.
     values = _within(batch, DIGESTED_VALUES, enters=lambda _: True)
     return checksum(ascii([*map(_label, values)]).encode())
 
@@ -49,8 +50,10 @@ def _label(value: Any) -> str:
     The `repr` of an unknown object, for example, may hold its address.
     """
     cls: type = type(value)
+    # The bytes of an array of objects are addresses.
     if arrays.library_of(cls) and value.dtype != object:
         # Strides along all axes sample the whole array, and only the sample leaves a GPU.
+        # With very many axes the root falls to 1, which would read only the first element.
         per_axis = max(2, int(DIGESTED_ELEMENTS ** (1 / max(1, value.ndim))))
         strides = tuple(slice(None, None, 1 + length // per_axis) for length in value.shape)
         with contextlib.suppress(TypeError, RuntimeError, ValueError):  # such as a sparse tensor
@@ -130,6 +133,7 @@ def _within(batch: Any, limit: int, enters: Callable[[Any], bool]) -> Iterator[A
         yield value
         # A UserDict is entered by its attributes, so that its inner dict is found and can be kept.
         members = None if isinstance(value, collections.UserDict) else stored_members(value)
+        # An array counts by its elements, so a tensor's attributes would only use up the limit.
         if members is None and enters(value) and not arrays.library_of(value.__class__):
             with contextlib.suppress(AttributeError):
                 members = [object.__getattribute__(value, "__dict__")]

@@ -86,7 +86,8 @@ def feed_of(
     job.comm.require_same(data=data)
     require(data=(data, one_of(None, "shared", "own")))
     name = type(loader).__name__
-    is_known = type(loader).__module__.startswith(("hpcai.", "torch."))  # others may read ahead
+    # Another library's wrapper may read ahead, so that the inner position would be past the step.
+    is_known = type(loader).__module__.startswith(("hpcai.", "torch."))
     if is_known and (inner := loader_within(loader)) is not None:
         if data == "own" and inner.feed.ranks.size > 1:
             raise UsageError(
@@ -94,10 +95,11 @@ def feed_of(
                 "divides its samples among the ranks; leave data= out"
             )
         return LoaderFeed(loader, job, inner)
+    # A path or a dict of loaders is iterable too, but would yield characters or keys as batches.
     if not isinstance(loader, Iterable) or isinstance(loader, (str, bytes, Mapping)):
         raise UsageError(f"batches expected a loader or another iterable of batches, got {name}")
+    # accelerate has divided the batches already, so data="shared" gets the error below.
     if data != "shared" and arrays.is_subclass(type(loader), *PREPARED_LOADER):
-        # accelerate has divided the batches already.
         return PreparedFeed(loader, job, start, replays)
     # A plain DataLoader lists only itself. A wrapper lists itself and at least one DataLoader.
     replayed = WrapperFeed if len(loaders_within(loader)) > 1 else ReplayFeed
@@ -105,8 +107,8 @@ def feed_of(
         return replayed(loader, job, start, replays, "")
     reason = "which is not a plain DataLoader with batches of a map-style dataset"
     if _is_map_style(loader):
-        # Only a SampledFeed's state has a "seed". A resume keeps the checkpoint's choice, since a
-        # second guess might differ, and the position would then mean something else.
+        # Only a SampledFeed's state has a "seed". Unless `data` says "shared", a resume keeps the
+        # checkpoint's choice: a second guess might differ, and give the position another meaning.
         if data or before is None or "seed" in before:
             feed = SampledFeed(loader, job, start)
             if feed.is_shared(job.comm, compares_samples=not data, was_shared=before is not None):
@@ -141,6 +143,7 @@ class SampledFeed(SeekingFeed):
         super().__init__(loader, job)
         comm = job.comm
         torch = sys.modules["torch"]
+        # A program's own batch sampler may have no inner sampler, and then draws the order itself.
         self._sampler: Any = getattr(loader.batch_sampler, "sampler", loader.batch_sampler)
         # hpcai's StatefulDataLoader has an order and a position, which its users read.
         self._is_stateful = hasattr(loader.batch_sampler, "whole_epoch")
@@ -150,6 +153,7 @@ class SampledFeed(SeekingFeed):
             type(loader.batch_sampler).__iter__.__qualname__ == "BatchSampler.__iter__"
         )
         loop = getattr(type(self._sampler), "__iter__", object).__qualname__
+        # hpcai replaces a DistributedSampler's order by a global one, which it must cut itself.
         self._is_distributed = self.is_per_rank = self._cuts_evenly and loop in _DISTRIBUTED_LOOPS
         # The program's sampler decides, since it may divide the data among fewer ranks than all.
         self._rank = self._sampler.rank if self._is_distributed else comm.rank
@@ -177,11 +181,13 @@ class SampledFeed(SeekingFeed):
         generator = torch.Generator(torch.empty(0).device)  # a DataLoader uses the default device
         self._loading = torch.utils.data.DataLoader(
             shares,
+            # Each item is a collated share already.
             batch_size=None,
             sampler=self._tasks,
             collate_fn=_unchanged,
             worker_init_fn=shares.start_worker,
-            # Without a generator of its own, each start would draw from the program's.
+            # Without a generator of its own, each start would draw from the program's. The rank
+            # gives each rank's workers other seeds.
             generator=generator.manual_seed(generators.mixed(seed, self._rank)),
             **{name: getattr(loader, name) for name in _WORKER_OPTIONS},
         )
@@ -212,6 +218,7 @@ class SampledFeed(SeekingFeed):
 
         A resume makes a new feed, which would take that seed too. Both must draw the same order.
         """
+        # A StatefulDataLoader's seed is part of its own position, and must stay.
         if not self._is_stateful:
             self._at.seed = self._comm.broadcast_object(self._seed())
         super().begin_epoch(epoch)
@@ -229,6 +236,7 @@ class SampledFeed(SeekingFeed):
         count = len(self.loader.dataset)
         if _differs(comm, (count, self._first_batches)):
             return False
+        # One rank has nobody to differ from, and an empty data set has no sample to load.
         if comm.size == 1 or count == 0 or not compares_samples:
             return True
         # The workers load them, as in training. Loading twice reveals values that are random.
@@ -237,9 +245,11 @@ class SampledFeed(SeekingFeed):
         try:
             loaded = list(map(_values_in, self._loading))
         except Exception:  # of the program's data set, which may take other keys
+            # That leaves the data in doubt, which is dealt with below.
             loaded = []
         fields = [*itertools.zip_longest(*loaded)]  # each has its value in all these samples
         stable = {n: field for n, field in enumerate(fields) if field[: len(indices)] * 2 == field}
+        # A random value may come twice by chance on one rank, and all must compare the same fields.
         everywhere = comm.allreduce_object(set(stable), set.intersection)
         if _differs(comm, [stable[n] for n in sorted(everywhere)]):
             return False
@@ -302,6 +312,7 @@ class SampledFeed(SeekingFeed):
         dealt = (
             batch[part::parts] for batch in self._drawn(0, drops=False) for part in range(parts)
         )
+        # The last global batch may have fewer samples than parts, and leave some of them empty.
         tasks = [((number,), batch) for number, batch in enumerate(dealt) if batch]
         own = tasks[self._rank :: self.size]
         self._tasks.pending = iter((own + tasks[:1])[: ceil_div(len(tasks), self.size)])
@@ -309,6 +320,7 @@ class SampledFeed(SeekingFeed):
 
     def _count_batches(self) -> None:
         """Set `batch` and `steps`, from the size of the first batch."""
+        # An empty loader gets a size that can be divided by; `take` raises its error.
         first = len(self._first_batches[0]) if self._first_batches else self.size
         # Each rank needs a sample in every step, so smaller batches are joined.
         self._joined = ceil_div(self.size, first)
@@ -342,6 +354,7 @@ class SampledFeed(SeekingFeed):
         if self._is_distributed and self._sampler.seed:
             seeds = [self._sampler.seed]
         elif own:
+            # The generators of numpy and `random` keep no initial seed, so their state stands in.
             seeds = [getattr(one, "initial_seed", partial(digest_of, one))() for one in own]
         else:
             seeds = [(self.loader.generator or generators.global_ones()["torch"]).initial_seed()]
@@ -451,6 +464,7 @@ def empty_batch(batch: Any) -> Any:
     A rank without samples must still make the step, since the others wait in its collectives.
     """
     if hasattr(batch, "ndim"):
+        # A scalar has no axis of samples to cut.
         return batch[:0] if batch.ndim else batch
     if isinstance(batch, Mapping):
         return {name: empty_batch(values) for name, values in batch.items()}
@@ -460,6 +474,7 @@ def empty_batch(batch: Any) -> Any:
     if not batch or isinstance(batch[0], (str, bytes, int, float)):
         return batch[:0]
     parts = [empty_batch(part) for part in batch]
+    # A namedtuple takes its fields as separate arguments.
     return type(batch)(*parts) if hasattr(batch, "_fields") else type(batch)(parts)
 
 
@@ -474,6 +489,7 @@ def _is_map_style(loader: Any) -> bool:
         arrays.is_subclass(type(loader), TORCH_DATA, "DataLoader")
         and type(loader).__iter__.__qualname__ in _PLAIN_LOOPS
         and not arrays.is_subclass(type(loader.dataset), TORCH_DATA, "IterableDataset")
+        # A BatchSampler always has `__len__`, which raises if its sampler has none.
         and all(isinstance(part, Sized) for part in (loader.dataset, loader.sampler))
         and isinstance(loader.batch_sampler, Sized)  # without a length it may never end
     )
@@ -503,7 +519,9 @@ def _first_items(value: Any, depth: int = 5) -> Any:
             return value
         if arrays.library_of(value.__class__):
             items = value[:1].reshape(-1)[:1000].tolist() if value.ndim else []
+            # An array of objects may hold some whose `repr` has an address, which differs by rank.
             return [item for item in items if isinstance(item, _ITEMS)]
+        # A range may be a Subset's indices, by which a program divides the data itself.
         if (stored := value if type(value) is range else stored_members(value)) is not None:
             members = [*itertools.islice(stored, 4)]
         elif arrays.is_subclass(type(value), "pandas", "DataFrame"):
@@ -512,6 +530,7 @@ def _first_items(value: Any, depth: int = 5) -> Any:
             members = [member for member in _attributes(value) if not isinstance(member, _ITEMS)]
         else:
             return None
+        # `depth` ends cycles among the attributes.
         return [_first_items(member, depth - 1) for member in members] if depth else None
     return None
 
@@ -547,11 +566,13 @@ def _sampled(batch_sampler: Any, own: list[Any], seed: int, skipped: int) -> Ite
     batches = itertools.chain(batch_sampler)  # starts the sampler only under the seed
     for number in itertools.count():
         with generators.seeded(seed, number, others=own):
+            # Copied into lists, since a sampler may refill one list, or yield arrays.
             drawn = [list(batch) for batch in itertools.islice(batches, DRAWN_AT_ONCE)]
         if not drawn:
             return
         for batch in drawn:
             if skipped < len(batch):
+                # `skipped` is negative behind the position, and would then count from the end.
                 yield batch[max(0, skipped) :]
             skipped -= len(batch)
 
@@ -559,6 +580,7 @@ def _sampled(batch_sampler: Any, own: list[Any], seed: int, skipped: int) -> Ite
 def _cut(order: Any, size: int, drop_last: bool) -> Iterator[list[Any]]:
     """Cut indices into batches. A short one stays if it is the only one, so that the epoch ends."""
     stop = len(order) - len(order) % size if drop_last and len(order) > size else len(order)
+    # `tolist` gives Python's ints, as PyTorch's samplers do; a data set may refuse numpy's.
     return (np.asarray(order[start : start + size]).tolist() for start in range(0, stop, size))
 
 

@@ -36,8 +36,11 @@ def is_watched(cls: type, listener: Listener) -> bool:
 
 def watch(cls: Any, listener: Listener) -> None:
     """Tell a listener of the calls of a class, if its `set_epoch` is a method of one argument."""
+    # Unlike `getattr`, this tells a static method from a plain one. A wrapper around a static
+    # method would pass it the object as an extra argument.
     method = inspect.getattr_static(cls, "set_epoch", None)
     with _lock, contextlib.suppress(TypeError):
+        # A class is wrapped once for all listeners, or each would hear every call twice.
         if cls not in _listeners and inspect.isfunction(method):
             # Raises TypeError for another signature, which the run could not call itself.
             inspect.signature(method).bind(None, 0)

@@ -87,6 +87,7 @@ class Epochs:
     @property
     def ends_epoch(self) -> bool:
         """As `Run.ends_epoch`. The feed is asked only now, since it may have to read ahead."""
+        # The program may ask after `close`, when there is no feed.
         if self._is_last is None and self._feed:
             return self._feed.ends_epoch()
         return bool(self._is_last)
@@ -155,7 +156,8 @@ class Epochs:
         if outer is not None:
             self._choose_feed_in_epoch(loop, outer, loader, data, is_tracked)
         elif goes_on:
-            self._loop.data = None  # this loop takes its position
+            # This loop's record takes over the position, so a resume moves the feed only once.
+            self._loop.data = None
         else:
             # The epochs count on, so that a loader made anew in each epoch does not repeat epoch 0.
             start = (loop.first_step, self._feed.state()["epoch"] if self._feed else 0)
@@ -178,17 +180,22 @@ class Epochs:
             feed.from_state(loop.data)
         state = feed.state()
         self._warn_of_replaced(epochs_before, state["epoch"])
-        # Checkpoints of version 0.3 have no `batch_index`. Dividing is wrong for uneven batches.
+        # Checkpoints of version 0.3 have no `batch_index`, and a new loop has none either. Then a
+        # continued or replayed feed has counted. Dividing is last, as uneven batches make it wrong.
         index = loop.batch_index or feed.index or state["position"] // (feed.batch or 1)
         feed.index = index if state["position"] else 0
         if is_new:
             loop.first_epoch = state["epoch"]
         self._epoch = state["epoch"] - loop.first_epoch
+        # New limits clear the stored `end`, but may be reached already, as with fewer epochs.
         if loop.end is None and self.is_complete(loop):
             loop.end = self._job.step
-        if loop.end is not None and not feed.index:  # as after its last batch
+        # The feed stands at the next epoch, but after a loop `run.epoch` is that of its last batch.
+        if loop.end is not None and not feed.index:
             self._epoch = max(0, self._epoch - 1)
+        # A finished loop trains no more, so another plan changes nothing.
         if loop.end is None:
+            # A new loop that continues the same loader has the checkpoint's data.
             self._compare_plans(loop, is_new and not goes_on)
         if feed.replay_differs:
             self._job.events.warn_once(_OTHER_BATCHES_WARNING)
@@ -227,7 +234,8 @@ class Epochs:
             )
         if self._feed:
             self._feed.close()
-        # A feed that can seek is kept, so that its persistent workers last from epoch to epoch.
+        # A feed that can seek is kept, so that its persistent workers last from epoch to epoch. A
+        # replayed feed has noted the loader's length and seed, and so is made anew, as in a resume.
         if not feed or feed.loader is not loader or isinstance(feed, ReplayFeed):
             # The first loop has the order of a flat one, and each further loop has another.
             first_step = outer.record.first_step
@@ -236,6 +244,7 @@ class Epochs:
             feed = feed_of(loader, self._job, data, start, self.replays, loop.data or before)
             feed.check_resumable(is_tracked)
         self._feed = self._feeds_of_epoch[loop.number] = feed
+        # A loop that the checkpoint has gets its position in `begin`.
         if loop.data is None:
             # If the last epoch's loop stopped early, the rest of that order is dropped.
             self._feed.begin_epoch(before["epoch"] + bool(before["position"]) if before else 0)
@@ -253,6 +262,8 @@ class Epochs:
         order = _order_of(feed.loader)
         self.plans[key] = [feed.batch, feed.steps, feed.size, samples, order]
         saved = self._saved_plans.pop(key, None)
+        # A new flat loop is another phase, with a plan of its own. Within `Run.epochs` each epoch's
+        # loop is new, but continues the same training.
         if saved is None or (is_new and self._outer is None):
             return
         batch, steps, ranks, saved_samples, saved_order = saved
@@ -264,6 +275,7 @@ class Epochs:
                 "come twice or not at all. If you shuffle the list, make that repeatable: pass "
                 "random.Random(epoch).sample(batches, len(batches)) to run.batches()."
             )
+        # Within one run a data set may grow. After resume=PATH, another size suggests fine-tuning.
         if is_new and samples != saved_samples and self._job.source.origin:
             self._job.events.warn_once(
                 "The checkpoint in resume= was trained on a dataset of another size, but "
@@ -271,8 +283,10 @@ class Epochs:
                 "epochs. To begin at epoch 0, give the loop a new name: run.epochs(N, "
                 "name='fine-tuning')."
             )
+        # The next epoch has other data, and so rightly other steps. On another number of ranks the
+        # change may come from the ranks, and is still warned of.
         if is_new and ranks == feed.size and samples != saved_samples:
-            return  # the next epoch has other data
+            return
         if (batch, steps) == (feed.batch, feed.steps):
             return
         # The advice names the loader's own `batch_size`, if one restores the global batch.
@@ -392,11 +406,13 @@ class Epochs:
                 )
             self.keep_fill_rule(loader)
             epoch = self._feed.state()["epoch"] if self._feed else 0  # they may share a data set
+            # Step 0, so that an evaluation's seeds do not depend on the step at which it is made.
             feed = feed_of(loader, job, data, (0, epoch), self.replays)
         totals: dict[Any, Any] = {}  # each name's sum and count
         for batch, counts in feed.whole_epoch():
             result = function(batch)
             for name, values in (result if isinstance(result, Mapping) else {None: result}).items():
+                # A scalar is a mean over an unknown number of samples, and cannot be weighted.
                 if not getattr(values, "ndim", 0):
                     raise UsageError(
                         "evaluate expected an array with a value for each sample, got "

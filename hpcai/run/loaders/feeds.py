@@ -164,6 +164,7 @@ class LoaderFeed(SeekingFeed):
     def __init__(self, loader: Any, job: Job, inner: Any):
         super().__init__(loader, job)
         self._inner = inner
+        # The loader may divide its samples among fewer ranks than the run has.
         self.size = inner.feed.ranks.size
         self.batch = inner.batch
         self.steps = len(inner)
@@ -181,7 +182,9 @@ class LoaderFeed(SeekingFeed):
         # A stored position may lie just behind an epoch's last batch.
         if not inner.remaining():
             inner.set_epoch(inner.epoch + 1)
-        with generators.branched(inner.epoch):  # a DataLoader draws a number whenever it starts
+        # A DataLoader draws a number whenever it starts. A resume starts it once more, which must
+        # not shift the program's generators.
+        with generators.branched(inner.epoch):
             batches = iter(self.loader)
             batch = next(batches)
         while inner.remaining():

@@ -116,7 +116,8 @@ def start_workers(data_loaders: Iterable[Any], epoch: int) -> None:
     """
     for loader in data_loaders:
         if loader.persistent_workers and not has_workers(loader):
-            # Branched, so that each rank's workers get their own seeds, and not those of epoch 0.
+            # Branched, so that each rank's workers get their own seeds, and not those of epoch 0. A
+            # DataLoader with a generator draws from that one, which must be put back too.
             with generators.branched(epoch, others=[loader.generator]):
                 iter(loader)
 
@@ -187,10 +188,14 @@ class LoaderPart:
         """
         value = self.read()
         if not self.feed:
+            # No earlier pass: `end` and `now` must not make this value look like a change.
             self.first = self.end = self.now = value
         is_epoch = isinstance(self, EpochPart)
         is_fresh = self._is_fresh()
-        # A program that has set the value before will do so again, unless its calls would show.
+        # A program that has set the value before has presumably done so again, even if the value
+        # looks fresh. There are two exceptions. If `now` differs from `end`, the value was set
+        # before the checkpoint, by code that the resume skips. And an epoch that has moved is given
+        # by `set_epoch`, not by assignment, so the run would have seen a new choice as a call.
         is_chosen = self.is_set and self.now == self.end and not (is_epoch and self.has_moved)
         self.is_left_alone = is_resumed and is_fresh and not is_chosen
         self.start = self.now if self.is_left_alone else value
@@ -204,7 +209,9 @@ class LoaderPart:
         A changed setting, such as the number of ranks, must not be undone. A generator is always
         restored, since the pass must draw the same shuffle.
         """
+        # A program that repeats its setting gives `start`, and a tracked object is back at `now`.
         is_known = self._is_fresh() or self.read() in (self.start, self.now)
+        # A part without a feed is not in the checkpoint, and so has no stored value.
         if not (self.feed and (is_known or isinstance(self, GeneratorPart))):
             self.begin(is_resumed=False)
             # So the end of the replay does not put the checkpoint's value back either.
@@ -222,6 +229,7 @@ class LoaderPart:
         A call of `set_epoch` is a choice even if it gives that same value.
         """
         value = self.read()
+        # `first` may be a number that the program gave, while a new dataset has 0 or None.
         is_default = isinstance(self, EpochPart) and not value
         return not self.is_called and (value == self.first or is_default)
 
@@ -253,6 +261,7 @@ class CounterPart(LoaderPart):
     def write(self, value: int) -> None:
         """Set the attribute, unless it holds something else, as a file's does until it is open."""
         members, name = self._place()
+        # A restarted wrapper may not have made the attribute yet; it is then made as an int.
         present = members.get(name, 0)
         if count_of(present) is not None:
             # An `itertools.count` must stay one, since the wrapper calls `next` on it.

@@ -65,6 +65,7 @@ class OldPass:
 
         A sampler with a `generator` shuffles by a state that 0.5 did not store.
         """
+        # Epoch 0 is a default, and no sign that the program gives epochs.
         has_epoch = any(part.start for part in parts if isinstance(part, EpochPart))
         if not has_epoch or any(hasattr(sampler, "generator") for sampler in self._samplers):
             self._warn(_OLD_SHUFFLE_WARNING)
@@ -74,11 +75,13 @@ class OldPass:
 
         Returns: the number that the wrapper would have given without the restart.
         """
+        # The pass's first call fixes the lag, since only its number compares with the stored one.
         due = number + self._lost.setdefault(part, self._lost_by(part, number))
         # Under 0.6, a sampler's first round had the run's epoch also without a call.
         rounds = self._rounds.setdefault(part, {None: 0} if self.has_batch else {})
         place = rounds.setdefault(number, len(rounds))
         part.calls = max(part.calls, len(rounds))  # in a checkpoint, it marks the pass as old
+        # 0.6 renumbered only samplers' calls, and only the epoch that it began needs its order.
         if self._rule == "0.6" and self._is_replay and id(part.target()) in map(id, self._samplers):
             # The very formula of 0.6, on which the stored epoch's order depends.
             part.restore((self._epoch + PASS_STRIDE * place) % 2**31)
@@ -96,6 +99,9 @@ class OldPass:
         if self._is_replay:
             # A replay must get the stored number itself; a new pass, below, the one after it.
             return part.number - number
+        # The next number is known only if a counter made the numbers (`is_counted`) and they grew
+        # evenly. `stride` is their growth in a pass: 0 if uneven, and None after a single pass, for
+        # which each of its `calls` counts 1.
         if part.is_counted and part.stride != 0:
             return max(0, part.number + (part.stride or part.calls) - number)
         return 0
@@ -106,18 +112,22 @@ class OldPass:
         After that the wrapper gives the right numbers by itself, and later passes need no
         correction. `missed_passes` are those before the restart, which a new counter has not seen.
         """
+        # Only a wrapper whose numbers were behind has a counter to move.
         calls = max((part.calls for part, lost in self._lost.items() if lost), default=0)
         is_lost = calls > 0
         for part in parts:
             part.calls = 0
             if isinstance(part, CounterPart):
                 count = part.read() or 0
-                # A counter without a start was made within this pass.
+                # A counter without a start was made within this pass, which it may have numbered 0.
                 growth = (count or 1) if part.start is None else count - part.start
-                if 0 < growth <= calls:  # a counter grows by 1 for a pass or for a call
+                # A counter grows by 1 for a pass or for a call. One that grew more counts batches.
+                if 0 < growth <= calls:
                     part.write(count + missed_passes * growth)
                     is_lost = False
             elif self._told and part not in self._lost and part.read() == self._epoch:
+                # The wrapper has not called this part, so its epoch is the older rule's. If that
+                # stayed, the part would seem to move by itself, and get no more epochs.
                 part.restore(part.start)
         # No counter was found among the attributes, so the next pass will be behind again.
         if is_lost:

@@ -123,6 +123,7 @@ class ReplayFeed(BatchFeed):
         self._seed = 0
         self._shuffling = []  # the samplers' own generators
         if is_data_loader(loader):
+            # `batch_size` is None if a batch sampler or the data set makes the batches.
             self.batch = self.size * (loader.batch_size or 0)
         for inner in self._data_loaders:
             # The initial seed is the same after a restart; the generator's state is not.
@@ -145,6 +146,7 @@ class ReplayFeed(BatchFeed):
         name = type(self.loader).__name__
         is_list = isinstance(self.loader, Sequence)
         # The tracked state would restore a position, and the replay would then skip batches again.
+        # A list has no position.
         if is_tracked and not is_list:
             raise UsageError(
                 f"batches expected a {name} that is not tracked, since it keeps the position "
@@ -170,6 +172,7 @@ class ReplayFeed(BatchFeed):
         The latest is the one for the next step, so the program cannot have changed it.
         """
         if self._iterator is None:
+            # Between two epochs a resume reads nothing again.
             return []
         place = f"{self._key} {self._epoch} {self.index}"
         return [place, self._first_digest, batch_contents.digest_of(self._next)]
@@ -179,6 +182,7 @@ class ReplayFeed(BatchFeed):
         position = state["position"]
         # Older checkpoints have no setup, and get no warning.
         has_setup = self._has_setup(state.get("setup", self._setup))
+        # Between two epochs a new order repeats or misses nothing.
         if position and not has_setup:
             self._warn(
                 "PyTorch's seed or the number of ranks has changed since the checkpoint, and each "
@@ -190,6 +194,8 @@ class ReplayFeed(BatchFeed):
         # With another setup the batches are bound to differ, which the warning above has said.
         if position and has_setup:
             saved = [*self._replays.saved_digests]
+            # The checkpoint has the digests of its latest loop only, and this may be an earlier
+            # one.
             is_comparable = saved[:1] == [f"{self._key} {state['epoch']} {position}"]
             differs = is_comparable and saved != self.digests()
             self.replay_differs = votes.any_true(self._comm, differs)
@@ -210,9 +216,11 @@ class ReplayFeed(BatchFeed):
 
     def ends_epoch(self) -> bool:
         """Answer without a vote, by this rank's batches and the lengths of the others'."""
-        # Only this rank may be asking, so it cannot vote here. The next vote tells the others.
+        # Only this rank may be asking, so it cannot vote here. The next vote tells the others. A
+        # single rank needs no vote, and so goes on fetching early only when it is asked.
         self._was_asked = self.size > 1
-        # A rank with a shorter loader ends the epoch at `steps`, although this one has more.
+        # A rank with a shorter loader ends the epoch at `steps`, although this one has more. Equal
+        # lengths are not trusted, since `len` of a stream may be an estimate.
         return self._look_ahead() or self.index == self.steps < self._length
 
     def end_step(self) -> bool:
@@ -247,6 +255,7 @@ class ReplayFeed(BatchFeed):
         # The digests only serve a resume.
         if self._is_saved:
             digest = self._first_digest = batch_contents.digest_of(self._next)
+            # A replay's first batch was noted before the checkpoint, and rightly comes again.
             may_restart = not (self._is_replay or self._follows_epoch())
             if may_restart and self._replays.seems_restarted(self._key, digest):
                 self._warn(_EPOCH_AGAIN_WARNING)
@@ -261,12 +270,14 @@ class ReplayFeed(BatchFeed):
 
     def _look_ahead(self) -> bool:
         """Return whether this rank has no further batch. The present one keeps its values."""
+        # The program may ask twice in a step, or before the first batch.
         if self._next is _UNREAD and self._iterator is not None:
             is_safe = _overwrites_no_batch(self.loader)
             contents = [] if is_safe else batch_contents.contents_of(self._present)
             self._next = next(self._iterator, END)
             self._held_back = batch_contents.exchange(contents)
-            # An object of an unknown class was not copied, so its reuse can only be warned of.
+            # An object of an unknown class was not copied, so its reuse can only be warned of. One
+            # without attributes, such as a small int, may come twice without harm.
             is_reused = self._next is self._present and hasattr(self._next, "__dict__")
             if is_reused and not (contents or is_safe):
                 self._warn(_OVERWRITTEN_WARNING.format(type(self._next).__name__))
@@ -298,9 +309,11 @@ class ReplayFeed(BatchFeed):
 
     def _move_to(self, epoch: int, position: int) -> None:
         """Go to an epoch, and read and drop its first `position` batches. Collective."""
+        # In the feed's first epoch, the first start began its workers within the pass too.
         if epoch > self._epoch:
             start_workers(self._data_loaders, epoch)
         self._epoch = epoch
+        # At position 0 `take` begins the pass. A feed that an earlier loop has left open reads on.
         if position and self._iterator is None:
             self._is_replay = True
             self._begin_pass()
@@ -355,6 +368,7 @@ class PreparedFeed(ReplayFeed):
         # accelerate keeps this generator equal on all ranks, and shuffles with it.
         shuffling = getattr(loader, "synchronized_generator", None)
         self._shuffling = [] if shuffling is None else [shuffling]
+        # Without a batch sampler the data set makes the batches, whose size is unknown.
         if loader.batch_sampler is not None:
             with contextlib.suppress(AttributeError, TypeError):  # a sampler without a batch_size
                 self.batch = loader.total_batch_size
@@ -377,8 +391,9 @@ class PreparedFeed(ReplayFeed):
     def end_step(self) -> bool:
         """Also tell accelerate if another rank's last batch has ended its loop."""
         is_last = super().end_step()
+        # A loader that has reached its own end is no longer active, and must not end twice. This
+        # rank's iterator may instead have been dropped before that end.
         if is_last and self.loader.gradient_state.active_dataloader is self.loader:
-            # This rank's iterator was dropped before its end, where it would have called this.
             self.loader.end()
         return is_last
 

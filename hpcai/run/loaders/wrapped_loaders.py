@@ -149,6 +149,8 @@ class WrapperHistory(Replays):
         for key, part in [*self._parts.items()]:  # a copy, since any thread may call `set_epoch`
             if part.target() is None or len(self._parts) > MAX_PARTS:
                 del self._parts[key]
+        # `after_call` makes a part for any object of a watched class, also one outside all
+        # wrappers.
         return [part for part in [*self._parts.values()] if part.feed and isinstance(part, cls)]
 
     def after_call(self, target: Any, epoch: Any) -> None:
@@ -161,6 +163,7 @@ class WrapperHistory(Replays):
         # For an object that has no attribute which shows its epoch.
         part.given = int(epoch) if isinstance(epoch, Integral) else None
         if not self._is_calling:
+            # A call within a pass is taken for the wrapper's, and only an integer can be its count.
             if self.open and part in self.open.record.parts and part.given is not None:
                 self.open.after_call(part, part.given)
             part.is_called = True
@@ -201,7 +204,8 @@ class WrapperHistory(Replays):
         """Take back the run's epochs, which a later Run would take for the program's."""
         epoch_calls.unwatch(self.after_call)
         for part in self.live_parts(EpochPart):
-            # Only if the value is still the one that the run gave.
+            # An untold part's `start` is the run's epoch, and 0 needs no undoing. A call or another
+            # value since the pass is the program's, and stays.
             if part.is_untold and part.start and not part.is_called and part.read() == part.end:
                 part.write(0)
         self._parts = {}
@@ -238,6 +242,7 @@ class WrapperFeed(ReplayFeed):
         """
         self._skipped_epochs = epoch - self._epoch
         self._epoch = epoch
+        # Between two passes nothing is replayed: `_start_epoch` gives the parts their values.
         if not position:
             return
         put_back = generators.keep(generators.global_ones().values())
@@ -264,14 +269,17 @@ class WrapperFeed(ReplayFeed):
         records = history.saved if self._is_resumed else history.records
         self.record = records.pop(self._key, PassRecord([], [], {}))
         history.records = dict([*history.records.items(), (self._key, self.record)][-MAX_FEEDS:])
+        # Searched in each pass, since a wrapper may replace its DataLoaders, or hold none just now.
         self._within = loaders_within(self.loader) or [self.loader]
         self._choose_values()
         self._start_workers()
         with history.calling():
             self._give_values()
+            # Only the first pass after a resume can follow an older release's.
             if self._is_replay or self._skipped_epochs:
                 self._begin_old_pass()
         if self._is_replay:
+            # A checkpoint within this pass must name the rule by which the pass began.
             history.rule = history.stored_rule
             generators.set_global_states(self.record.streams)
         self.record.streams = generators.global_states()
@@ -295,6 +303,7 @@ class WrapperFeed(ReplayFeed):
         with self._replays.calling():
             for part in self.record.parts:
                 if isinstance(part, CounterPart):
+                    # `first` is None for a counter that the wrapper made within its first pass.
                     part.restore(part.first or 0)
             next(iter(self.loader), END)
             for part in self.record.parts:
@@ -333,6 +342,7 @@ class WrapperFeed(ReplayFeed):
         rule = self._replays.stored_rule
         if rule != RULE or any(part.calls for part in self.record.parts):
             self._old = OldPass(self._within, rule, self._epoch, self._is_replay, self._warn)
+            # A stored record is of a later release, which has warned and saved the shuffle since.
             if rule == "0.5" and self._is_replay and not self._is_resumed:
                 self._old.warn_of_shuffle(self.record.parts)
 
@@ -350,16 +360,19 @@ class WrapperFeed(ReplayFeed):
                     if arrays.is_subclass(type(value), "torch", "Generator"):
                         parts.append(part_of(GeneratorPart, value))
         for place, wrapper in enumerate(itertools.filterfalse(is_data_loader, self._within)):
+            # The place tells apart the counters of two wrappers of one class.
             prefix = f"{type(wrapper).__name__}[{place}]."
             kinds = [
                 f"{prefix}{holder}.{name}"
                 for holder, members in namespaces_of(wrapper).items()
                 for name, value in members.items()
+                # The key is stored within `kind`, and is looked up as a string again.
                 if isinstance(name, str) and count_of(value) is not None
             ]
             # A restarted wrapper may not have made a stored counter yet.
             kinds += [part.kind for part in former if part.kind.startswith(prefix)]
             parts += [part_of(CounterPart, wrapper, kind) for kind in kinds]
+        # A DataLoader and its sampler may share a generator, and a counter may be listed twice.
         self.record.parts = [*dict.fromkeys(parts)]
         for part in self.record.parts:
             # Objects of two starts can only be matched by their kind and their order.
@@ -373,13 +386,15 @@ class WrapperFeed(ReplayFeed):
     def _choose_values(self) -> None:
         """Decide each part's value for this pass. `_give_values` then writes them."""
         for part in self.find_parts():
+            # A resume that left the part at its first value has changed nothing.
             was_continued = part.is_left_alone and part.start != part.first
             if self._is_replay:
                 part.repeat()
             else:
                 part.begin(self._is_resumed)
             # The program resets this part in each epoch, so the resume was wrong to continue it.
-            # That shows only now, one pass later.
+            # That shows only now, one pass later. A reset by `set_epoch` needs no warning, since
+            # the resume would have seen such a call.
             if was_continued and part.is_set and part.start == part.first and not part.is_called:
                 self._warn(_BEGINS_AGAIN_WARNING.format(part.kind))
             part.feed = self._key
@@ -390,6 +405,7 @@ class WrapperFeed(ReplayFeed):
         parts = self.record.parts
         takers = [part for part in parts if isinstance(part, EpochPart)]
         told = [part for part in takers if part.is_untold and self._takes_epoch(part)]
+        # After `told` is chosen, since `_takes_epoch` asks whether earlier calls were watched.
         for part in takers:
             epoch_calls.watch(type(part.target()), self._replays.after_call)
         for part in parts:
@@ -398,6 +414,8 @@ class WrapperFeed(ReplayFeed):
             part.write(self._epoch)
             part.start = part.read()
         for part in parts:  # `set_epoch` may have called another part's, or used a generator
+            # In a new pass a generator keeps what `set_epoch` did to it, as in a plain loop. A
+            # replay's stored state includes that already.
             if self._is_replay or part in takers:
                 part.restore(part.start)
             part.start = part.read()
@@ -414,7 +432,9 @@ class WrapperFeed(ReplayFeed):
         # A replay has the stored epoch already.
         if self._is_replay:
             return False
-        if part.start or getattr(target, "epoch", 0) is None:  # -1, None or the run's last epoch
+        # An unseen set_epoch(0) would have left 0. So -1, None or the run's last epoch shows that
+        # the program has made no call.
+        if part.start or getattr(target, "epoch", 0) is None:
             return True
         # In epoch 0 there is nothing to give, and the class's calls have not been watched yet.
         if not self._epoch:
@@ -426,6 +446,7 @@ class WrapperFeed(ReplayFeed):
         if not (is_watched or only_shuffles or self._replays.stored_rule == "0.6"):
             self._warn(_UNSEEN_WARNING.format(part.kind))
             return False
+        # Without an attribute, a number that was given before the watch began cannot be seen.
         if epoch_of(target) is None:
             self._warn(_REPLACED_WARNING.format(part.kind))
         return True
@@ -443,6 +464,7 @@ class WrapperFeed(ReplayFeed):
         may_be_count = part.number != part.first_number or self._epoch == 1
         is_first_again = self._is_resumed and may_be_count and due == part.first_number
         is_behind = part.is_counted and due <= part.number  # a count of 0.7 that was not moved on
+        # A replay rightly repeats the number of its pass.
         if (is_first_again or is_behind) and not self._is_replay:
             self._warn(COUNTS_AGAIN_WARNING)
         if part.first_number is None:
