@@ -87,6 +87,7 @@ def _numpy_traits(x: Array) -> list[str]:
     Raises: TypeError for what would not come back from a checkpoint: a subclass's extras, such as a
     mask; Python objects, which need pickle; and the fields of a structured dtype.
     """
+    # cupy's arrays also come here. A memmap is a subclass, but adds only where its elements lie.
     if isinstance(x, np.ndarray) and type(x) not in (np.ndarray, np.memmap):
         raise TypeError(
             f"a {type(x).__name__}, which is more than its elements; track plain arrays"
@@ -161,6 +162,7 @@ def _torch_traits(x: Any) -> list[str]:
     # A subclass may hold more than its elements, or no values yet, as a lazy module's parameter.
     if type(x) not in (torch.Tensor, torch.nn.Parameter):
         raise TypeError(f"a {type(x).__name__}; track plain tensors or DTensors")
+    # None of these has one dense block of values that numpy could take.
     if x.layout != torch.strided or x.is_quantized or x.is_meta or x.is_nested:
         raise TypeError("a sparse, quantized, nested or meta tensor; track dense tensors")
     _torch_dtype(x.dtype)  # raises TypeError if numpy lacks the dtype
@@ -215,6 +217,7 @@ def _tensor_of(values: Array) -> Any:
     for recovery, which training must not change.
     """
     torch = sys.modules["torch"]
+    # A sharded array comes with moved axes, and a tensor with such strides would refuse `view`.
     copy = np.array(values, order="C")
     # `isbuiltin` is 1 for numpy's own dtypes, and 2 for those that ml_dtypes adds.
     if values.dtype.isbuiltin == 1:
@@ -237,6 +240,7 @@ def _torch_write(x: Any, values: Array) -> bool:
         return False
     # Autograd forbids writing into a leaf that requires a gradient, but not into a detached alias.
     x.detach().copy_(_tensor_of(values))
+    # Only a leaf accumulates a gradient, and PyTorch warns if another tensor's `grad` is read.
     if x.is_leaf and x.grad is not None:
         # A repeated step must not add to the gradient of its first attempt.
         x.grad.detach().zero_()
@@ -378,6 +382,7 @@ def as_bytes(values: Array) -> Array:
 
 def copy_array(x: Any, spare: Any) -> Any:
     """Return a copy of an array, in the memory of the earlier copy `spare` if that fits."""
+    # A name may change its library between steps, and numpy's and cupy's dtypes compare equal.
     fits = (
         spare is not None
         and _library(spare) is _library(x)

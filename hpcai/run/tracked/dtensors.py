@@ -184,6 +184,7 @@ def placed(saved: StateNode, name: str, likes: Mapping[str, Any], source: SavedS
         path = bare_path(path)
         # Without its last key, the path of an optimizer's moment is that of the parameter.
         like: Any = likes.get(path, likes.get(path.rpartition("[")[0]))
+        # The template's rows say which elements to fetch only if the shapes are equal.
         if was_distributed and arrays.is_dtensor(like) and tuple(stored.shape) == like.shape:
             rows = own_rows(like)
             # Fetch a shard only if it has no replicas. Those would all ask the one rank that has
@@ -191,8 +192,9 @@ def placed(saved: StateNode, name: str, likes: Mapping[str, Any], source: SavedS
             if rows is not None and rows.shards == source.present_ranks:
                 return _from_rows(source.elements(stored, rows.elements), like)
         values = source.whole(stored) if was_distributed else stored
-        # A plain scalar in a parameter's state, such as Adam's step count, stays plain. Other
-        # plain arrays are distributed, since the checkpoint may be that of a plain model.
+        # A plain scalar in a parameter's state, such as Adam's step count, stays plain. Other plain
+        # arrays are distributed, since the checkpoint may be that of a plain model. So is a scalar
+        # at the template's own path, where the program has a DTensor.
         if not arrays.is_dtensor(like) or not (was_distributed or values.ndim or path in likes):
             return values
         library = sys.modules["torch.distributed.tensor"]

@@ -82,7 +82,8 @@ class ForgottenState:
         variables = variables_of(self._caller)
         for name in self._zeros:
             value = variables.get(name)
-            # A number has no identity that `kept` could show, so it is matched by its name.
+            # A number has no identity that `kept` could show, so it is matched by its name. The
+            # variable may hold an array by now, which has no truth value.
             if name not in tracked and type(value) in (int, float) and value:
                 self._advice[name] = KEEP_IN_DICT + ", or count with run.step"
         return self.warnings_of_streams()
@@ -147,6 +148,7 @@ class ForgottenObjects:
             # Plain SGD has no state, but a scheduler may change its learning rate.
             found = [repr(group.get("lr")) for group in value.param_groups]
             value = value.state
+        # A module stays as it is: `_arrays_in` asks it for the tensors of all its submodules.
         elif hasattr(type(value), "state_dict") and not kinds.is_module(value):
             # Not `state_dict()`, which may be collective, while only rank 0 looks.
             value = _attributes(value)
@@ -187,6 +189,7 @@ def _numbers_read_first(caller: FrameType) -> dict[str, Any]:
         if one.offset > caller.f_lasti and re.search("FAST|NAME|GLOBAL|DEREF", one.opname):
             # Python 3.13 fuses two accesses into one instruction, such as STORE_FAST_LOAD_FAST.
             names = one.argval if isinstance(one.argval, tuple) else [one.argval]
+            # Not strict: DELETE_FAST has a name, but neither loads nor stores.
             for name, use in zip(names, re.findall("LOAD|STORE", one.opname), strict=False):
                 first_use.setdefault(name, use)
     return {
@@ -199,6 +202,7 @@ def _numbers_read_first(caller: FrameType) -> dict[str, Any]:
 @advisory(str)
 def _first_elements(x: Any) -> str:
     """Return the start of an array as hexadecimal digits. Not collective: only rank 0 looks."""
+    # Reshaping a DTensor may gather it, and the other ranks would not join.
     x = x._local_tensor if arrays.is_dtensor(x) else x
     kinds.describe(x, "")  # raises for an array that spans processes, whose reshape is collective
     return arrays.host(x.reshape(-1)[:COMPARED_ELEMENTS]).tobytes().hex()

@@ -64,6 +64,7 @@ GENERATORS = (
     GeneratorType(
         "numpy.random",
         "RandomState",
+        # The legacy form of the state fits only MT19937, and numpy warns for other algorithms.
         algorithm=lambda generator: generator.get_state(legacy=False)["bit_generator"],
         get_state=lambda generator: generator.get_state(legacy=False),
         set_state=lambda generator, state: generator.set_state(state),
@@ -81,6 +82,7 @@ GENERATORS = (
     GeneratorType(
         "torch",
         "Generator",
+        # PyTorch has one algorithm on the CPU and another on GPUs.
         algorithm=lambda generator: generator.device.type,
         get_state=lambda generator: generator.get_state(),
         set_state=lambda generator, state: generator.set_state(state),
@@ -165,6 +167,7 @@ def mixed(*numbers: int | str) -> int:
     A sum would give seed 1 in epoch 0 the stream of seed 0 in epoch 1. Python's `hash` of a string
     differs between processes.
     """
+    # PyTorch takes at most 64 bits. Another length than 13 would change stored runs' shuffles.
     return int(checksum(" ".join(map(str, numbers)).encode())[:13], 16)
 
 

@@ -56,10 +56,13 @@ class RankGpus:
         self.own = {gpu: present[gpu] for gpu in self.own if gpu in present} | present
         order = self.by_slot()
         for path, node in _all_nodes(trees):
+            # Only PyTorch's tensors can move in place. One that is on the CPU now was put there by
+            # the program.
             if path in self._made and "is_cuda" in node.traits:
                 slot, gpu = self._made[path]
-                # A tensor that the program has moved itself stays. Assigning `data` keeps the
-                # object, to which the program may refer.
+                # Without `own` GPUs, nothing shows a better place than the resume's guess. A tensor
+                # that the program has moved itself stays. Assigning `data` keeps the object, to
+                # which the program may refer.
                 if self.own and node.source.device.index == gpu != order[slot]:
                     node.source.data = node.source.data.cuda(order[slot])
                     self._made[path] = slot, order[slot]
@@ -87,15 +90,18 @@ class RankGpus:
         The rank's own come first, then `also_used`, then those at the checkpoint's offsets. The
         rest follow, so that a slot has a GPU even if the program has not used one for it yet.
         """
+        # A tracked array on a GPU, now or in the checkpoint, shows that the program uses GPUs.
         count, current = _count_and_current(asks_cupy=bool(self.own or self.saved_offsets))
         if not count:
             return []
         own = list(self.own)
+        # Without a checkpoint's offsets, slot 0 is the current GPU.
         offsets = self.saved_offsets or [0]
         # Offsets count from the current GPU. But a tracked array shows where slot 0 really is, even
         # without `set_device`, so the other slots keep their distance from that GPU.
         origin = own[0] - offsets[0] if own else current
         others = [(origin + offset) % count for offset in (*offsets[len(own) :], *range(count))]
+        # `also_used` is sorted as the checkpoint's slots are, so that these GPUs get theirs again.
         return list(dict.fromkeys([*own, *sorted(also_used, key=others.index), *others]))
 
     def with_slots(self, tree: StateNode, name: str) -> StateNode:
@@ -124,7 +130,8 @@ class RankGpus:
                 return self.by_slot()
             if not start_cuda():
                 return []
-            # A model that is tracked only later may be on its GPU already.
+            # A model that is tracked only later may be on its GPU already. Allocated memory is a
+            # weaker sign than a tracked array, so it counts only while there is none.
             holds_tensors = sys.modules["torch"].cuda.memory_allocated
             return self.by_slot(() if self.own else filter(holds_tensors, self.by_slot()))
 
@@ -136,6 +143,7 @@ class RankGpus:
             # Without its last key, the path of an optimizer's moment is that of the parameter.
             if (parameter := parameters.get(path.rpartition("[")[0])) is not None:
                 return f"{arrays.GPU}{parameter.get_device()}"
+            # A checkpoint of GPUs may resume on a machine that has none.
             if not (order := slots_of(node.library_name)):
                 return ""
             # The rank may see fewer GPUs than at the checkpoint.
@@ -173,6 +181,7 @@ class RankGpus:
 def offsets(numbers: list[int]) -> list[int]:
     """Return GPUs' numbers relative to the current one, which `set_device` moves with a rank."""
     count, current = _count_and_current(asks_cupy=bool(numbers))
+    # Modulo, so that "the next GPU" is offset 1 also for the rank on a node's last GPU.
     return [(gpu - current) % count for gpu in numbers]
 
 

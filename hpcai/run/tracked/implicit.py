@@ -37,7 +37,10 @@ from hpcai.run.tracked.tree import (
 )
 
 NAME = "(implicit)"
-"""The name of this state in a checkpoint. It is no identifier, unlike the keywords of `track`."""
+"""The name of this state in a checkpoint. It is no identifier, unlike the keywords of `track`.
+
+A checkpoint lacks this name if no rank had anything to save (see `ImplicitState.tree`).
+"""
 
 MARK = "at "
 """Begins the key of a mark, from which a resume repeats the draws after a place (see `mark`)."""
@@ -90,6 +93,7 @@ class ImplicitState:
         self._flags()
         if not is_in_epoch:
             self._streams_before = self.streams
+        # A frozen tensor gets no gradient, and `_version` raises for an inference tensor.
         self._versions = [(x, x._version) for x in self._tensors().values() if x.requires_grad]
         self._note_seeds()
 
@@ -100,6 +104,8 @@ class ImplicitState:
         need no saved gradients, which are as large as the model.
         """
         unchanged = [x._version == version for x, version in self._versions if x.grad is not None]
+        # The list is empty if the step has cleared all gradients, which is no accumulation. `|=`,
+        # since the second step may be the one that updates.
         self.accumulates |= bool(unchanged) and all(unchanged)
         self._versions = [(x, x._version) for x, _ in self._versions]
 
@@ -114,6 +120,7 @@ class ImplicitState:
         # `_alike` was filled after the first step, so these have been used in the second.
         drawn = [name for name, state in self._alike.items() if states.get(name, state) != state]
         self._alike = {}
+        # A single rank would always be found to draw like itself.
         if made == 1 and ranks.size > 1:
             # PyTorch's generators are compared by seed, since uneven shares of a batch leave
             # equally seeded generators in different states.
@@ -166,6 +173,7 @@ class ImplicitState:
     def begin_resume(self, saved: SavedState) -> None:
         """Read which GPUs the rank had, before the first array is placed on one. Collective."""
         if NAME in saved.index:
+            # Checkpoints up to version 0.5 have no "gpus".
             offsets = saved.records(NAME)[0].tree.members.get("gpus", _NOTHING)
             self._gpus.saved_offsets = offsets.content or []
 
@@ -260,8 +268,10 @@ class ImplicitState:
         for path, holder in self._holders.items():
             if (flag := flags.get(path, flags.get(bare_path(path)))) is not None:
                 setattr(holder, _flag_of(holder), flag)
+                # Later checkpoints must hold the flag too, even if this start began with it.
                 self._changed_flags.add(path)
             if (grad := grads.get(path, grads.get(bare_path(path)))) is not None:
+                # The gradient was restored on the CPU, and PyTorch refuses one on another device.
                 holder.grad = grad.to(holder.device)
 
     def _drawn(self) -> StateNode:
@@ -407,6 +417,7 @@ def _holders(sources: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
             for key, member in (*source.named_modules(), *source.named_parameters()):
                 yield f"{path}.{key}", member
         is_tensor = arrays.is_subclass(type(source), "torch", "Tensor")
-        # A state dict has detached aliases, which lack the parameters' flags and gradients.
+        # A state dict has detached aliases, which lack the parameters' flags and gradients. PyTorch
+        # lets `requires_grad` be switched only on a leaf.
         if is_tensor and source.is_leaf and "['state_dict']" not in path:
             yield path, source

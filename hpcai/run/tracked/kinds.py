@@ -76,13 +76,15 @@ class StateKind(NamedTuple):
 def _is_plain_type(cls: type) -> bool:
     """Return whether JSON, with the tags of encoding.py, gives values of this class back exactly.
 
-    A subclass of a built-in type, such as an IntEnum, would lose its class.
+    A subclass of a built-in type, such as an IntEnum, would lose its class. np.void, a row of a
+    structured array, would lose its fields.
     """
     return cls in _PLAIN_TYPES or (issubclass(cls, np.generic) and cls is not np.void)
 
 
 def _require_key(key: Any) -> None:
     """Raise TypeError unless a dict's key or a set's member can be stored in JSON and come back."""
+    # Exact types only: a named tuple or an enum would come back without its class.
     if type(key) is tuple:
         for part in key:
             _require_key(part)
@@ -173,6 +175,7 @@ def _join_set(source: Any, content: list[Any], members: Members) -> Any:
 @functools.cache
 def _named_tuple(fields: tuple[str, ...]) -> Any:
     """Return a stand-in class with these fields, since a checkpoint cannot name the program's."""
+    # The program's class may have been made with `rename`, whose fields, as "_1", need it again.
     return collections.namedtuple("Restored", fields, rename=True)
 
 
@@ -190,6 +193,7 @@ def _split_dataclass(value: Any) -> Parts:
 
 def _join_dataclass(source: Any, content: None, members: Members) -> Any:
     """Set a dataclass's fields and return it; a frozen one is copied first."""
+    # Other code may share a frozen instance, or use it as a key, and counts on it not changing.
     target = copy.copy(source) if source.__dataclass_params__.frozen else source
     for field, member in members.items():
         # A frozen class's own `__setattr__` raises.
@@ -219,6 +223,7 @@ def _children(pytree: Any) -> tuple[dict[Hashable, Any], Any]:
     children, definition = tree_util.tree_flatten_with_path(
         pytree, is_leaf=lambda node: node is not pytree
     )
+    # `keystr` writes an attribute as ".weight". unsaved.py looks a child up by the plain name.
     return {tree_util.keystr(path).lstrip("."): child for path, child in children}, definition
 
 
@@ -260,6 +265,7 @@ def _join_prng_key(source: Any, content: str | NewSeed, members: Members) -> Any
     data = members["data"]
     if isinstance(content, NewSeed):
         data = np.random.SeedSequence(content.seed).generate_state(data.size).reshape(data.shape)
+        # The NewSeed has taken the place of the algorithm's name, so only the source still tells.
         impl = None if source is None else random.key_impl(source)
         return random.wrap_key_data(data, impl=impl)
     return random.wrap_key_data(data, impl=content)
@@ -346,7 +352,8 @@ def _state_dict(value: Any) -> Any:
     if not is_zero_optimizer(value):
         return value.state_dict()
     zero = _zero_class()
-    # Save by the class that will load: a subclass's `load_state_dict` expects its own format.
+    # Save by the class that will load: a subclass's `load_state_dict` expects its own format. A
+    # plain function that was assigned to the instance has no `__func__`.
     has_own_format = getattr(value.load_state_dict, "__func__", None) is not zero.load_state_dict
     # In this mode the local optimizer `optim` is made only during the first steps, so there is no
     # shard to take. A subclass with its own format may not need one.
@@ -405,7 +412,8 @@ def _join_object(source: Any, content: None, members: Members) -> Any:
     else:
         source.load_state_dict(state)
     if is_module(source) or is_optimizer(source):
-        # A repeated step must not add to the gradients of its first attempt.
+        # A repeated step must not add to the gradients of its first attempt. They are zeroed and
+        # not dropped, since a program may keep the tensors, as views of a buffer that it reduces.
         source.zero_grad(set_to_none=False)
     return source
 

@@ -185,7 +185,8 @@ def _begin_merge(node: StateNode, path: str, common: Collection[str]) -> StateNo
     `common` has the paths of arrays that are equal on all ranks. Their mean, max or min is that
     same array, so they need not travel. A sum changes them, and so passes no paths.
     """
-    # A generator's state and a loader's position are no quantities to add or average.
+    # A generator's state and a loader's position are no quantities to add or average. `common` may
+    # also list containers, whose digests say nothing of their members.
     if is_random(node) or node.kind == LOADER or (node.kind == ARRAY and path in common):
         return UNCHANGED
     content = node.content
@@ -259,6 +260,7 @@ def _merge_content(a: Any, b: Any, rule: str, path: str) -> Any:
 
 def _are_equal(a: Any, b: Any) -> bool:
     """Return whether two contents are equal. `==` alone would compare arrays by element."""
+    # One rank may have a number or an array where another has None or a string.
     if type(a) is not type(b):
         return False
     return bool(np.array_equal(a, b) if isinstance(a, np.ndarray) else a == b)
@@ -314,7 +316,8 @@ def _to_original_type(merge: PartialMerge) -> Any:
     """Return the merged values in their original type, rounded if that is an integer."""
     values = np.asarray(merge.values)
     if np.asarray(merge.like).dtype.kind in "biu" and values.dtype.kind == "f":
-        # The cast alone would truncate the mean of integers.
+        # The cast alone would truncate the mean of integers. Values that are still integers skip
+        # `rint`, which would round long ones to floats.
         values = np.rint(values)
     if isinstance(merge.like, np.ndarray):
         return np.asarray(values, merge.like.dtype)

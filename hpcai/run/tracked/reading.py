@@ -63,6 +63,7 @@ class DistributedBytes:
         self.nbytes = max((span.stop for _, span in spans), default=0)
         self._ranks = WorkGroup(ranks.comm)  # its scratch memory ends with the resume
         # One reader for each file, and more only if each gets enough bytes to be worth a request.
+        # At least 1, here and below, since PARTS is empty if all state is replicated.
         portions = max(1, len(spans), self.nbytes // MIN_PORTION_BYTES)
         self._holders = min(ranks.size, portions)
         self._portion_bytes = max(1, ceil_div(self.nbytes, self._holders))
@@ -306,7 +307,7 @@ class SavedState:
             """Return an array of the record; one from the shared bytes is noted in `common`."""
             if address.area == RECORD:
                 return address.view(content)
-            if address.area == PARTS:  # a DTensor
+            if address.area == PARTS:  # a DTensor, which is also stored once for all ranks
                 _require_within(self._parts, address.at, address.at + address.nbytes)
             common.append(address if address.area == PARTS else address.view(shared))
             return common[-1]

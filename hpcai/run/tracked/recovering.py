@@ -99,6 +99,7 @@ class StateCopy:
         found = []
         for name, tree in self._trees.items():
             for path, node in nodes(tree, name):
+                # A loader for PyTorch has a `state_dict`, and so is an OBJECT.
                 if node.kind not in (kinds.LOADER, kinds.OBJECT):
                     continue
                 loader = loader_within(node.source)

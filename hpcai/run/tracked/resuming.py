@@ -91,9 +91,10 @@ class Resumption:
         Raises: CheckpointError, DataError.
         """
         saved_spread = self.saved.index.get(name, {}).get("spread")
-        # A model that is tracked as replicated is saved per rank if its buffers, such as
-        # BatchNorm's, differ between the ranks. That is no change of its declaration.
         has_own_buffers = (declaration.spread, saved_spread) == ("replicated", "per rank")
+        # A model that is tracked as replicated is saved per rank if its buffers, such as
+        # BatchNorm's, differ between the ranks. That is no change of its declaration. Without
+        # buffers, the program must have dropped a `per_rank`.
         if not (has_own_buffers and structure.buffer_paths(current, name)):
             self._require_declared_alike(name, declaration)
         if declaration.spread == "a reducer":
@@ -218,6 +219,7 @@ class Resumption:
             # The steps have added this DTensor, so its template has to be guessed.
             if is_added and isinstance(stored, ArrayAddress):
                 likes[path] = dtensors.most_like(path, tuple(stored.shape), self._dtensors)
+                # A later `track` may bring the templates (see `take_placeable`).
                 if not self._dtensors:
                     self._unplaced.add(name)
         return saved._replace(tree=dtensors.placed(saved.tree, name, likes, self.saved))
@@ -234,6 +236,7 @@ class Resumption:
             reducer.restore(loaded)
             return reducer
 
+        # No initial digests: `reducer.read` checks the fit, in place of structure.py.
         return Restoration(apply, [])
 
     def _read_sharded(self, name: str, axis: int, current: StateNode) -> SavedTree:

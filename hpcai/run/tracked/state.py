@@ -193,11 +193,14 @@ class TrackedState:
             distinct = dict.fromkeys([*of_first_start, digest_of_all(unwrapped(current))])
             settings = structure.settings_of(trees[name], name)
             if resumption is not None:
+                # Older checkpoints have no settings, so this start's become the first.
                 settings = resumption.saved.index[name].get("settings", settings)
             objects = structure.objects_of(trees[name])
             self._initial[name] = InitialStructure(current, list(distinct), objects, settings)
 
-        # Take these before the restore overwrites the arrays (see `warn_unless_reset`).
+        # Take these before the restore overwrites the arrays (see `warn_unless_reset`). Objects are
+        # left out: setting an optimizer's rate in each epoch is harmless, but is no reset to the
+        # first value, and would get that warning.
         first_digests = {
             name: digest_of_tree(trees[name])
             for name in restorations
@@ -208,6 +211,7 @@ class TrackedState:
         def restore_all() -> dict[str, Any]:
             return {name: _apply(name, restoration) for name, restoration in restorations.items()}
 
+        # Not `ranks.on_all`: each failed rank keeps the traceback of its own `load_state_dict`.
         restored = ranks.comm.on_all(restore_all)
         # A known name comes here only with a new object (see `is_new`), so what `_restored` has for
         # that name is out of date too.
@@ -326,9 +330,11 @@ class TrackedState:
                 if saved := resumption.saved.index[name].get("unsaved"):
                     # A new tree would call `state_dict`, which may be collective, on one rank.
                     unsaved.warn_of_changes(saved, unsaved.in_tree(self._restored[name].tree, name))
+            # A name stays rebound in later checkpoints, even if this start never rebinds it.
             self._rebound.update(filter(resumption.was_rebound, self.values))
         self._resumption = None
         self._restored.clear()
+        # Only a `replace` within the loop shows that the loop keeps a name up to date.
         self._replaced.clear()
 
     def after_early_step(self, made: int, is_saved: bool) -> None:
@@ -345,6 +351,7 @@ class TrackedState:
                 f"{implicit.SEEDING[name]}(seed + run.comm.rank). For numbers that must be equal "
                 "on all ranks, pass a separate generator to run.track()."
             )
+        # Only once, since the check hashes the whole state. Each checkpoint checks again.
         if made == 1 and is_saved:
             self._checked_trees()  # only its checks matter here
 
@@ -383,7 +390,7 @@ class TrackedState:
             name: value
             for name, value in self.values.items()
             # hpcai's loaders, also those for PyTorch, have `last_batch`. `hasattr` would trust
-            # objects that answer every name.
+            # objects that answer every name. Callers take the length, which a wrapper may lack.
             if isinstance(value, Sized) and "last_batch" in dir(value)
         }
 
@@ -394,6 +401,7 @@ class TrackedState:
         loop would otherwise find an empty epoch.
         """
         for loader in self.loaders().values():
+            # `loaders` also returns a program's own class that happens to have `last_batch`.
             if hasattr(loader, "remaining") and not loader.remaining():
                 loader.set_epoch(loader.epoch + 1)
 
@@ -411,6 +419,7 @@ class TrackedState:
             # some of them.
             if not votes.any_true(comm, present != restored):
                 pass
+            # A generator is not set back, or its next use would repeat the numbers just drawn.
             elif merging.is_random(tree):
                 self._warn(
                     f"The random generator {name} is used outside of the steps, so a resumed run "
@@ -419,12 +428,15 @@ class TrackedState:
                     "np.random.default_rng(epoch)."
                 )
             elif votes.any_true(comm, present != at_first_loop):
+                # Within an epoch, the repeated code has computed with values from the epoch's
+                # middle, where its first run had those of the epoch's start.
                 if is_in_epoch:
                     self.warn_unless_reset(name, value)
                 self._restore_again(name)
                 # A value that cannot be restored in place has kept the change.
                 if self._digests_of([name])[name] != restored:
                     self._warn(_CHANGED_TWICE_WARNING.format(name))
+                # The restore has also undone a change before the first loop, which may be meant.
                 elif at_first_loop != restored:
                     self._warn(
                         f"{name} now has the checkpoint's value: the resume has undone the changes "
@@ -530,6 +542,7 @@ class TrackedState:
             }
         if own := self.implicit.tree(ranks):
             common = ranks.common(digests(own, implicit.NAME))
+            # No initial digests: a resume does not check the structure of implicit state.
             layout.add_records(implicit.NAME, Declaration("per rank"), own, [], common)
         # A resume compares these lengths, since a schedule that counts steps depends on them.
         lengths = {name: len(loader) for name, loader in self.loaders().items()}
@@ -711,6 +724,7 @@ class TrackedState:
             is_replicated = self._declarations[name].spread == "replicated"
             distributed = dtensors.within(tree, name)
             for path, x in array_leaves(tree, name).items():
+                # A DTensor is declared as replicated, but `x` is a shard that others do not have.
                 if is_replicated and path not in distributed:
                     x = x.reshape(-1)[self.ranks.comm.chunk(x.size)]
                 if _has_nan(x):
@@ -814,6 +828,7 @@ def _has_nan(x: Array) -> bool:
     """Return whether an array has a NaN. bfloat16 is named, since its `kind` is not "f"."""
     if not x.size or not (x.dtype.kind in "fc" or x.dtype == bfloat16):
         return False
+    # `isnan` may warn of an invalid value when it meets a NaN in bfloat16.
     with np.errstate(invalid="ignore"):
         return bool(np.isnan(x).any())
 

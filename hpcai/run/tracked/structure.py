@@ -145,7 +145,8 @@ def buffer_paths(tree: StateNode, name: str) -> set[str]:
     for path, node in nodes(tree, name):
         is_of_nnx = arrays.is_subclass(type(node.source), "flax.nnx", "BatchStat")
         is_of_equinox = arrays.is_subclass(type(node.source), "equinox.nn", "State")
-        # Flax Linen has no class for them, only the collection name "batch_stats".
+        # Flax Linen has no class for them, only the collection name "batch_stats", which may be a
+        # tracked name or a dict's key.
         if is_of_nnx or is_of_equinox or path.endswith(("batch_stats", "['batch_stats']")):
             paths.update(array_leaves(node, path))
     return paths
@@ -254,6 +255,7 @@ class RestoreCheck:
         # library must make one.
         if saved.kind == ARRAY and (current is None or current.kind != ARRAY):
             arrays.require_imported(saved.library_name, path)
+        # A value of another kind, such as a placeholder None, is replaced and not loaded into.
         if current is not None and current.kind == saved.kind:
             self._require_loadable(current, saved, path)
             other_path = self._conflicting_path(current, saved, path) if in_place else ""
@@ -276,6 +278,7 @@ class RestoreCheck:
         if saved.kind == LOADER:
             state = {key: member.content for key, member in saved.members.items()}
             loader_position(current.source, state)  # raises if the loader cannot go there
+        # Only optimizers have PARAMETERS, and the saved object may be of another class.
         if saved.kind == OBJECT and PARAMETERS in current.members and PARAMETERS in saved.members:
             # PyTorch's `load_state_dict` matches state to parameters by position, and checks no
             # shapes.
