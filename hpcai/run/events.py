@@ -93,6 +93,7 @@ class Events:
         if self._metrics is not None:
             self._metrics.write(record)
         for sink in self._step_sinks:
+            # A copy, since the metrics file formats `record` later, and a sink may change it.
             sink.event(Event("step", record["step"], dict(record)))
 
     def emit(self, kind: Kind, step: int, values: dict[str, Any]) -> None:
@@ -140,6 +141,7 @@ class Events:
             self.erase_line()
             # A closed pipe or a full disk under the log must not end the training.
             with ignoring_write_errors("stdout"):
+                # Under a launcher stdout may be a pipe, whose buffer would hold the line back.
                 print(*values, flush=True)
 
     def flush(self) -> None:
@@ -156,6 +158,7 @@ class Events:
         """Close the metrics file, the progress line and the sinks. May be called again."""
         self.close_metrics()
         self.erase_line()
+        # A step that is reported later must not reach a closed sink.
         self._step_sinks = []
         with contextlib.ExitStack() as closing:  # closes all sinks, even if one fails
             while self._sinks:
@@ -172,6 +175,7 @@ class Events:
             yield
         except Preempted:  # an orderly stop, which monitoring must not show as a failure
             raise
+        # Not BaseException: sys.exit and Ctrl-C are the user's choice, and no failure.
         except Exception as error:
             values = {"error": type(error).__name__, "message": one_line(error)}
             for sink in self._sinks:

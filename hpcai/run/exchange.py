@@ -93,6 +93,7 @@ class StepExchange:
         # A signal handler or thread may add a request meanwhile, which would break a `for` loop.
         while self._requests:
             view[self._requests.pop()] = 1.0
+        # A single rank has the sums already, and saves the call's overhead in every step.
         if comm.size > 1:
             comm.allreduce(self._buffer)  # in place; `view` shows the same memory
         sums = view.tolist()
@@ -104,7 +105,8 @@ class StepExchange:
                 means[name] = sums[position] / count
         if sums[NEW_NAMES]:
             means |= self._agree_on_names(comm)
-        del sums[NEW_NAMES:]  # leaves the votes and the requests
+        # `Steps` asks `any(sums)` whether a step needs more work, so the logged values must go.
+        del sums[NEW_NAMES:]
         return sums, means
 
     def _allocate(self) -> None:

@@ -119,6 +119,7 @@ class RunFolder(NamedTuple):
         if self.resume in ("auto", "never"):
             return ""
         path = storage.local(self.resume)
+        # Absolute, since one relative path names other checkpoints in other working directories.
         return self.resume if path is None else str(path.absolute())
 
     def after_restart(self) -> RunFolder:
@@ -135,6 +136,7 @@ class RunFolder(NamedTuple):
         about = newest.meta.get("state", {})
         summary = {} if self.path is None else step_log.read_summary(self.path / "summary.json")
         is_over = about.get("has_new_nan") or summary.get("steps") == newest.step
+        # With another origin the folder's checkpoints are not of the run that this start asks for.
         if is_over or about.get("origin") != self.origin:
             return self
         log.notice(
@@ -183,6 +185,7 @@ class RunFolder(NamedTuple):
         if self.resume in ("auto", "never"):
             return
         store, name = self.resumed()
+        # Without a name, `resume` is a folder in which `resumed` has already found checkpoints.
         problem = finding.why_absent(store, name) if name else ""
         if problem:
             raise CheckpointError(
@@ -298,6 +301,7 @@ def _set_aside(folder: Path, names: Iterable[str]) -> bool:
         if path.is_dir() and path.is_symlink():
             LocalStore(path).set_aside(LocalStore(path).names())
             continue
+        # Made only now, so that a start with nothing to move leaves no empty previous-N.
         previous.mkdir(exist_ok=True)
         if not path.is_dir():
             path.rename(previous / path.name)

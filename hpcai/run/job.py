@@ -106,7 +106,10 @@ class Job:
         self._saved_with_mark = False
         self._location = "" if self.folder is None else str(self.folder.location)
         self._requeue = RequeueGuard(self._location, HOW_TO_RESUME, comm.rank)
+        # A program that never resumes, catches the stop and exits with 0 has used the signal as a
+        # time budget. job.sh must not requeue that program.
         self._requeue.can_resume = settings.resume != "never"
+        # A start at step 0 from the last allocation's weights is progress, and no repetition.
         self._requeue.weights = weights
 
     @contextlib.contextmanager
@@ -156,6 +159,7 @@ class Job:
                         # An error may be on this rank only, so nothing collective may follow.
                         self.saver.abandon()
                     raise
+            # A run without a folder only evaluates, and must not count as a finished training.
             if self.folder is not None:
                 self._requeue.finish()
 
@@ -184,7 +188,8 @@ class Job:
 
         `remark` is appended to the line that announces a resume.
         """
-        # Later checkpoints are set aside and not deleted, so their metrics are kept too.
+        # Later checkpoints are set aside and not deleted, so their metrics are kept too. A fresh
+        # start has already moved an earlier run's metrics along with that run's checkpoints.
         names = self.saver.store.names() if self.saver is not None and self.has_resumed else []
         goes_back = any(naming.step_of(name) > self.step for name in names)
         self._open_events(must_write=True, goes_back=goes_back)
@@ -226,6 +231,7 @@ class Job:
         The next resume would otherwise prefer them to the checkpoints that this start writes.
         """
         if self.saver is not None:
+            # An object store moves a checkpoint by copying it, which may outlast the timeout.
             self.comm.on_root(partial(leave_branch, self.saver.store, self.step), slow=True)
 
     @contextlib.contextmanager
@@ -236,7 +242,8 @@ class Job:
             yield
             return
         # The program may have set a handler for one of the site's signals since the run's start.
-        # hpcai only borrows those signals, so that handler stays.
+        # hpcai only borrows those signals, so that handler stays. The signals in the settings are
+        # the user's choice for this run, and are taken in any case.
         chosen = self.settings.signals
         names = [name for name in self._signals if name in chosen or not signals.is_taken(name)]
         with signals.voting(self.votes, names, self.comm.rank == 0):
@@ -302,6 +309,7 @@ class Job:
             self.report_checkpoint()
             # The signal came from --check-resume, which trains on to have steps to compare with.
             if signals.end_rehearsal():
+                # Both are cleared, or the next step or a second call for this one would stop again.
                 self.votes[signals.LEAVE] = 0
                 self.summed_votes = [*self.summed_votes]
                 self.summed_votes[signals.LEAVE] = 0
@@ -321,6 +329,7 @@ class Job:
         """
         assert self.folder is not None
         self.locks.token = token
+        # Otherwise `conclude_step` would note a start at step 0, which looks like repeated steps.
         self._requeue.begin(step)
         self.step = self.saved_step = self.reported_step = step
         self.saver = Saver(
@@ -347,6 +356,7 @@ class Job:
         self.is_concluded = False
         if self.saver is not None:
             self.saver = self.saver.for_new_group(comm)
+        # A rank 0 that has survived still has its locks and files.
         if comm.rank == 0 and not self.events.is_open:
             self.locks.take_over()
             self._open_events(must_write=False)

@@ -135,6 +135,7 @@ class Locks:
             # does not show another run either, so it must not end this one.
             if any(token_of(folder) not in ("", self.token) for folder in self.folders):
                 raise
+            # A daemon, so that a lock which is never released does not keep the process alive.
             threading.Thread(
                 target=self._retry_until_locked, daemon=True, name="hpcai lock"
             ).start()
@@ -163,6 +164,7 @@ class Locks:
 
     def _retry_until_locked(self) -> None:
         """Try in the background until the file server has dropped the lost node's lock."""
+        # The run already trains without the lock, and an error here is no reason to end it.
         with contextlib.suppress(OSError, UsageError):
             while not self._released and self._try_lock_all() is not None:
                 time.sleep(BACKGROUND_PAUSE_S)
@@ -312,6 +314,7 @@ def _open(path: Path, access: int = os.O_RDWR | os.O_CREAT) -> int:
     """Open a lock file, following no link; return its descriptor. Raises: UsageError, OSError."""
     # O_NOFOLLOW: the file gets overwritten, which would damage a link's target. O_NONBLOCK: opening
     # a FIFO in its place would hang.
+    # 0o666 lets the umask decide: a group that shares the folder needs write access to lock it.
     handle = os.open(path, access | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666)
     if not stat.S_ISREG(os.fstat(handle).st_mode):
         os.close(handle)

@@ -84,6 +84,7 @@ class ProgressLine:
 
         The next update draws the line again.
         """
+        # Without a terminal the line is never visible, and erasing would add an empty line.
         if self.is_visible:
             self._write("")
             self.is_visible = False
@@ -198,6 +199,7 @@ def _launcher_pid() -> int:
     topmost process has the stderr that the user has given to the command.
     """
     for pid in reversed(processes.ancestors(os.getppid())):
+        # A prefix, since launchers also have names such as mpiexec.hydra and mpirun.openmpi.
         if pid > 1 and processes.name(pid).startswith(LAUNCHER_NAMES):
             return pid
     return 0
@@ -207,9 +209,11 @@ def _format_value(value: float) -> str:
     """Format a logged value: a large count as an integer, else with 4 decimals or an exponent."""
     # Means are floats even for counts. A small whole value may be a measurement, such as an
     # accuracy of 1, and keeps its decimals.
+    # Above 1e15 nearly every float is whole, and a diverged loss would fill the line with digits.
     if 100 <= abs(value) < 1e15 and value == int(value):
         return f"{value:,.0f}"
-    # Below 1e-3, four decimals would leave at most one significant digit.
+    # Below 1e-3, four decimals would leave at most one significant digit. But 0 is exact, and
+    # above 1e6 the exponent is shorter.
     if value == 0 or 1e-3 <= abs(value) < 1e6:
         return f"{value:.4f}"
     return f"{value:.3e}"

@@ -67,6 +67,7 @@ def regroup(
         comm = Communicator(transport)
         try:
             return rebuild(comm)
+        # All survivors get these two errors, so `comm` is still usable.
         except (RanksLost, NonFiniteError):
             # The program ends with this error, and its exit must not wait for the failed ranks.
             elastic.adopt(comm)
@@ -171,6 +172,7 @@ class StepRecovery:
         """Prepare for failures. Collective."""
         self.membership = Membership(comm.transport, comm.size)
         self.membership.prepare()
+        # Turns off the collective wait at the program's exit, which a failed rank would not join.
         elastic.adopt(comm)
         self._state = state
         # The step of the state's copy, and the step of the last stall; -1 for none, since 0 is a
@@ -229,6 +231,7 @@ class StepRecovery:
         # one.
         self._remembered_step = -1
         continue_on(regrouped.comm)
+        # Without a lost rank, a timeout has started this recovery, and may come again and again.
         if not regrouped.lost:
             require_first_stall(regrouped.comm, step, self._stalled_after, "HPCAI_TIMEOUT_S")
             self._stalled_after = step

@@ -200,7 +200,9 @@ class Run:
         """
         program = self._program
         tracked = program.tracked
-        # The fast path, for a loop that passes new values of known names in every step.
+        # The fast path, for a loop that passes new values of known names in every step. Between
+        # steps a resume may have to keep the checkpoint's value, which `program.track` decides.
+        # That method also refuses a call without state.
         if self._steps.is_in_step and state and state.keys() <= tracked.values.keys():
             # A program that ignored the restored value would now overwrite it unnoticed.
             if program.unread:
@@ -432,6 +434,7 @@ class Run:
             )
         # Checkpoints store the record as JSON, which takes no numpy integers.
         total, epochs = (None if limit is None else int(limit) for limit in (total, epochs))
+        # "" becomes None, since a resume takes any other value for a name that must match.
         loop = LoopRecord(has_batches, total, epochs, name or None)
         # Frame 2 is the program's, which has called `steps`, `batches` or `repeat`.
         return self._program.begin(loop, sys._getframe(2), *feeding)

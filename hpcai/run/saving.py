@@ -115,6 +115,8 @@ class Saver:
         stored = sum(naming.step_of(name) <= step for name in names)  # the others are set aside
         # One more than are kept, since an old checkpoint is deleted after the new one is complete.
         # With `keeps_best` the checkpoint of the best validation result stays besides the newest.
+        # Even a complete series needs room for the next one. If all are kept (None), their number
+        # is not known, so only the next one is checked.
         return max(1, (self.retention.keep or 0) + keeps_best + 1 - stored)
 
     def require_possible(self, state: RunState, step: int, count: int) -> None:
@@ -145,6 +147,7 @@ class Saver:
             already_exists = self._begin(naming.name_of(step))
             if already_exists:
                 return
+        # `note_begin` logs a line, which must appear once.
         if self.comm.rank == 0:
             self.retention.note_begin(step)
         capture = state.capture(step)
@@ -171,6 +174,7 @@ class Saver:
         # The mark is in the manifest, which must be committed before it can be changed.
         self.finish()
         unmark = functools.partial(self.retention.unmark, naming.name_of(step))
+        # A failure only warns: the checkpoint is intact, and is merely deleted sooner.
         self.comm.on_root(lambda: try_or_warn(unmark), slow=True)
 
     def process_votes(self, votes: Sequence[float] | Array) -> None:
@@ -188,6 +192,7 @@ class Saver:
         elif self._committing is not None and votes[signals.COMMITTED]:
             self._committing = None
             self._votes[signals.COMMITTED] = 0
+            # This checkpoint makes up for an earlier one that failed, so `close` must not raise.
             self._failure = ""
             self.durable = self._manifest.step
         elif self._committing is not None and votes[signals.FAILED] and self._end_commit():
@@ -206,6 +211,7 @@ class Saver:
             self._write_copies()
         # Each further round follows a full store in which room was made.
         while self.in_flight and self._end_commit():
+            # No look is needed: this loop itself waits for the shards, and commits.
             self._write(lambda: None)
         return self._failure
 
@@ -218,6 +224,7 @@ class Saver:
         failure = self.finish()
         # A saver that has begun no checkpoint has left no incomplete files.
         if self._has_begun:
+            # Files that stay only take room, which is no reason to fail a finished run.
             self.comm.on_root(lambda: try_or_warn(self.store.discard), slow=True)
         if failure:
             raise CheckpointError(self._failure)
@@ -227,6 +234,7 @@ class Saver:
 
         Not collective, since it follows an error that other ranks may not have.
         """
+        # `_copying` is left out, since that task writes only to memory.
         for task in (self._writing, self._looking, self._committing):
             if task is not None:
                 task.ends_within(ABANDON_S)
@@ -250,6 +258,7 @@ class Saver:
         """
         self._stop_looking.set()
         saver = Saver(comm, self.store, self.retention.keep, self._votes)
+        # The old thread may still commit through this object, which also knows the run's origin.
         saver._writer.retention = self.retention
         tasks = (
             *(self._inherited_tasks or []),
@@ -471,6 +480,7 @@ def _commit_when_written(
         if shards := written_shards(retention.store, naming.name_of(manifest.step), files):
             _commit_or_raise(retention, manifest._replace(shards=shards), [])
             return True
+        # `max`, since a first pause of 0 would stay 0 and poll the store without rest.
         pause_s = min(max(2 * pause_s, FIRST_LOOK_S), LONGEST_LOOK_S)
     return False
 

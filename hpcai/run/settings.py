@@ -64,6 +64,7 @@ def folder_of(run_dir: Any, checkpoint_dir: Any, resume: Any) -> RunFolder | Non
             f"{short_repr(resume)}"
         )
     # `resume` is checked even then: a run without a folder may read a checkpoint to evaluate it.
+    # A checkpoint_dir without run_dir is refused below, or the run would silently save nothing.
     if run_dir is None and checkpoint_dir is None:
         return None
     if not _is_path(run_dir):
@@ -86,6 +87,7 @@ def validate(settings: RunSettings) -> RunSettings:
     """
     if settings.checkpoint_steps is not None:
         require(checkpoint_steps=(settings.checkpoint_steps, integer(min=1)))
+    # `number` accepts only plain floats, and would refuse the default's subclass.
     if not isinstance(settings.checkpoint_minutes, DefaultMinutes | None):
         require(checkpoint_minutes=(settings.checkpoint_minutes, number(above=0)))
     require(keep_checkpoints=(settings.keep_checkpoints, integer(min=1)))

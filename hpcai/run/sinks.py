@@ -100,6 +100,7 @@ class Monitoring(NamedTuple):
 
             textfile = None if self.textfile is None else Path(self.textfile)
             host_and_port = None if self.port is None else address(self.port)
+            # Absolute, since this label must tell runs apart whose folders are all called "out".
             run_name = os.path.abspath(folder or ".")
             sinks.append(
                 Prometheus(run_name, textfile, host_and_port, lambda: current_wait(comm()))
@@ -132,6 +133,7 @@ def current_wait(comm: Communicator) -> Wait:
     waits = []  # pairs of a wait's start time and its communicator
     for member in _family(comm):
         start_time = member.waiting_since  # read once, since another thread changes it
+        # 0 means that the communicator is not waiting.
         if start_time:
             waits.append((start_time, member))
     if not waits:

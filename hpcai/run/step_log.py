@@ -89,7 +89,9 @@ class StepLog:
         `earlier` is the summary of the previous start. It is kept if no step was left to do, or
         starting a finished run again would erase its metrics and times.
         """
+        # With another step, `earlier` is outdated: a start that wrote no summary has trained on.
         had_nothing_to_do = not self._steps and earlier.get("steps") == step
+        # An edited or foreign summary may have no metrics to merge with, and is replaced.
         if had_nothing_to_do and isinstance(earlier.get("metrics"), dict):
             # The program may still have logged values after its loop, such as a new test loss.
             return earlier | {"metrics": earlier["metrics"] | self.latest}

@@ -89,11 +89,13 @@ class Steps:
         except SystemExit as error:
             # sys.exit(0) within a loop looks like success, but loses steps as `break` does.
             is_unsaved = self.is_in_step or self.job.step > self.job.saved_step
+            # Another exit code shows the failure by itself. Without a saver, no step is ever saved.
             if not error.code and is_unsaved and self.job.saver is not None:
                 self._warn_of_unsaved_steps()
             raise
         with self.job.errors_of_all_ranks():
             # After an elastic loop a rank may still fail here, which must not fail a finished run.
+            # A loop that an error has left is not finished, so a failure then ends the job.
             if self._recovery is not None and self.job.is_concluded:
                 self._recovery.survive(self._end, partial(self._recover, is_concluded=True))
             else:
@@ -115,6 +117,7 @@ class Steps:
         self._open_loop.close()
         self._total = math.inf if total is None else total
         self._first_of_loop = job.step
+        # `_remaining` would take the last loop's outcome for a step that is still to conclude.
         self._outcome = self._recovery = None
         job.is_concluded = False
         self.prepare(expected, makes_step=job.step < self._total)
@@ -135,6 +138,7 @@ class Steps:
                 job.comm.on_root(self._open_files)
                 self._has_begun = True
             elif job.events.line is not None:
+                # All loops share the first loop's progress line, but each has its own end.
                 job.events.line.steps = expected
             if makes_first_step:
                 self.first = job.step
@@ -168,6 +172,7 @@ class Steps:
         job = self.job
         if counts_as_step:
             self.prepare(None, makes_step=True)
+        # Between loops a signal is only recorded. `voting` turns it into a vote for this sum.
         with job.voting():
             job.summed_votes, means = self.exchange.sum(job.comm)
         if counts_as_step:
@@ -259,6 +264,7 @@ class Steps:
     @contextlib.contextmanager
     def _watched(self) -> Iterator[None]:
         """Show the step to the watchdog, which warns if it stalls in another library."""
+        # None between steps, where a long wait for a checkpoint is no stalled step.
         stacks.details["step"] = lambda: self.job.step if self.is_in_step else None
         try:
             yield
@@ -410,6 +416,7 @@ class Steps:
         comm = job.comm
         timeout_s = comm.transport.timeout_s
         # A program that survives failures keeps its timeout, by which it notices a frozen rank.
+        # So does a rank that has left its loop early, since the others may still be in a step.
         if job.is_concluded and not ending.survives_failures():
             comm.limit_waits(timeouts.ENDLESS_S)  # rank 0 may evaluate for any time
         try:
@@ -432,6 +439,7 @@ class Steps:
             job.report_checkpoint()
             if job.step > job.saved_step or self.is_in_step:
                 self._warn_of_unsaved_steps()
+        # Only a start without steps: otherwise `conclude_step` has seen to the last checkpoint.
         elif job.saver is not None and self.first < 0:
             job.saver.unmark(job.step)  # the resumed checkpoint has become the final one
         waiting = self._name_straggler()

@@ -64,6 +64,7 @@ def this_command() -> CommandLine:
     inputs = hashlib.sha256()
     for word in sys.argv:
         path = word.rpartition("=")[2]  # as in --config=a.yaml
+        # Only regular files: reading a named pipe would block, or take the program's input.
         if path.endswith(INPUT_SUFFIXES) and os.path.isfile(path):
             with contextlib.suppress(OSError), open(path, "rb") as file:
                 inputs.update(file.read(MAX_INPUT_BYTES))
@@ -71,6 +72,7 @@ def this_command() -> CommandLine:
     # sys.argv[0] is "-m" while Python imports the packages above the module. Two modules of one
     # package would then look like one command.
     if program == "-m":
+        # In the interpreter's own command line, the module's name precedes the arguments.
         program = sys.orig_argv[-len(sys.argv) :][0]
     # The program's own path may lead into a staged copy, which each job names anew.
     return CommandLine(
@@ -163,7 +165,8 @@ class Ownership:
         # A sweep's next trial must not resume the trial that has just failed in this process.
         failed = {training.path for training in _ended if training.has_failed}
         self._own = [path for path in self.others if path not in failed and self._is_own(path)]
-        # Prefer a record whose checkpoint still exists, even if another got further.
+        # Prefer a record whose checkpoint still exists, even if another got further. A record
+        # without a checkpoint is still reused, so that each restart does not add another.
         usable = [path for path in self._own if self.checkpoint_of(self.others[path])]
         if self._own:
             self.path = (usable or self._own)[0]
@@ -180,6 +183,7 @@ class Ownership:
 
         In a job the record is written from the start, since a lost node gives no signal.
         """
+        # job.sh also runs without a scheduler, and a user's own batch script has no job file.
         return bool(self._fresh.job_file or self._fresh.job)
 
     @property
@@ -213,6 +217,7 @@ class Ownership:
         if "://" in record.checkpoint:
             return record.checkpoint
         path = os.path.normpath(os.path.join(os.path.realpath(self.folder), record.checkpoint))
+        # For a record without a checkpoint, `path` is the folder itself, which does exist.
         return path if record.checkpoint and os.path.exists(path) else None
 
     def began_at(self, checkpoint: str | Path) -> bool:
@@ -220,6 +225,7 @@ class Ownership:
 
         A restart has the same arguments, and must not take the training back there.
         """
+        # A training without a checkpoint of its own has nothing to lose, and begins there again.
         return bool(self.checkpoint) and self.relative(checkpoint) == self.record.origin
 
     def vouches_for(self, checkpoint: str | Path) -> bool:
@@ -228,10 +234,12 @@ class Ownership:
         Lightning may then load the file with weights_only=False, which can run code. A download may
         bring a record along, but not the inode that the record names.
         """
+        # A URL has no inode, and a folder's inode says nothing of the files in it.
         if not os.path.isfile(checkpoint):
             return False
         status = os.stat(checkpoint)
         known = {(one.checkpoint, one.inode) for one in (self.record, *self.others.values())}
+        # Another user who can write into the folder could forge a record with the right inode.
         return status.st_uid == os.getuid() and (self.relative(checkpoint), status.st_ino) in known
 
     def is_of_another(self, record: TrainingRecord) -> bool:
@@ -333,6 +341,7 @@ class Ownership:
         self._lock.close()  # the lock was on the file that has just been replaced
         # The lock is for `is_running`. Some file systems have no locks.
         with contextlib.suppress(OSError):
+            # An exclusive lock needs write access; "r+b" gives that without emptying the file.
             file = self._lock.enter_context(self.path.open("r+b"))
             fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         return True
@@ -376,6 +385,7 @@ class Ownership:
             for name in record.links:
                 # A record may have any content, so only links within the folder are deleted.
                 link = self.folder / os.path.basename(name)
+                # A real file of that name is no link of hpcai's, and may be a checkpoint.
                 if link.is_symlink():
                     link.unlink()
             path.unlink()
@@ -388,6 +398,7 @@ class Ownership:
         aside, name = os.path.split(record.checkpoint)
         if aside.startswith(ASIDE_PREFIX) and not self.checkpoint_of(record):
             with contextlib.suppress(FileNotFoundError):
+                # Another training may since have saved a checkpoint under the same name.
                 is_same = (self.folder / name).stat().st_ino == record.inode
                 if is_same and (self.folder / aside).is_dir():  # else the user has deleted it
                     return record._replace(checkpoint=name)
@@ -405,6 +416,7 @@ class Ownership:
         # since arguments may hold a password or a token.
         words = "\0".join([self.relative(command.directory), task, *command.words])
         # A training that is taken up again after an error or a signal keeps its number.
+        # Only this folder's trainings count, since numbers are compared only among its records.
         earlier = [
             training.directory
             for training in _ended
@@ -439,9 +451,11 @@ class Ownership:
         if not (has_same_directory or (may_be_same and fresh.number == record.number == 0)):
             return False
         is_same_command = record.command == fresh.command
+        # The job file comes first, since a requeue by --resubmit keeps the file but not the id.
         if fresh.job_file:
             is_same_job = record.job_file == fresh.job_file
         else:
+            # Two starts by hand both have an empty job name, and are not one job.
             is_same_job = bool(fresh.job) and record.job == fresh.job
         if is_same_job and record.restarts != fresh.restarts:
             # A requeue. The job's first command is the same one even if its arguments hold the
@@ -451,6 +465,7 @@ class Ownership:
         if not is_same_command or is_running(path):
             return False
         # Within its own job a command continues even if its configuration was edited meanwhile.
+        # Only with a job file: one interactive allocation may hold many experiments by hand.
         if is_same_job and fresh.job_file:
             return True
         # After Ctrl-C or an error, a start by hand begins anew, as under torchrun. But a job of

@@ -107,15 +107,17 @@ class RequeueGuard:
     def __init__(self, directory: str = "", how_to_resume: str = "", rank: int | None = None):
         sys.audit(TRAINING_EVENT, directory)
         # A training on other ranks gets a record without a file, so that the file has one writer.
+        # `rank` is None for Lightning, Trainer and `signals.recording`, which act for the job.
         is_followed = rank in (None, launch().rank)
         self._allocation = _allocation_of(environment.value_of("JOB_FILE") if is_followed else "")
         self._is_root = is_followed and launch().rank == 0
         # Absolute, since `begin` compares the directory with that of another allocation. `abspath`
         # would break a URL.
+        # `abspath` would also turn "", an unknown directory, into the working directory.
         is_local = directory and "://" not in directory
         self._directory = os.path.abspath(directory) if is_local else directory
         # Without time stamps, so that a directory which each start names anew, as Hydra's, is known
-        # again.
+        # again. 12 digits tell MAX_FINISHED directories apart, and keep the record small.
         self._digest = hashlib.sha256(os.fsencode(without_time(directory))).hexdigest()[:12]
         self._how_to_resume = how_to_resume
         self._began: int | None = None
@@ -134,6 +136,7 @@ class RequeueGuard:
         if allocation.stopped is None:
             return True
         # "" is a stop whose directory was not known, so this training may be the stopped one.
+        # Without a job file, as in a start by hand, the signal need not have announced an end.
         if allocation.path and allocation.stopped not in ("", self._directory):
             return False
         self.withdraw()
@@ -159,6 +162,8 @@ class RequeueGuard:
         is_other_training = not is_same_directory and (
             has_own_checkpoint or self._digest in earlier.finished
         )
+        # After the stopped training has got further or has finished, the next one rightly begins at
+        # step 0.
         is_later = allocation.record.has_progressed or allocation.finished > earlier.training
         # A program that does not resume begins at 0, or at the same checkpoint as last time.
         is_back = step < earlier.saved and step in (0, earlier.began)
@@ -170,7 +175,8 @@ class RequeueGuard:
                 f"but this training begins at step {step:,}, so it repeats finished steps. If that "
                 f"goes on, the job is not requeued. To resume, {self._how_to_resume}"
             )
-        # Without a record, only the scheduler's count of restarts hints at repeated steps.
+        # Without a record, only the scheduler's count of restarts hints at repeated steps. Only
+        # the first training is judged, since an ensemble's next member rightly begins at step 0.
         if not (step or allocation.path or allocation.record.has_begun) and batch_job().restarts:
             self._warn(
                 "this job was requeued, but its training begins at step 0. If it had saved a "
@@ -179,6 +185,7 @@ class RequeueGuard:
         # A program that begins above step 0 in the same directory does resume: its newest
         # checkpoint may only have been damaged. So it keeps the usual number of idle allocations.
         has_repeated = self._is_repeating and not (step and is_same_directory)
+        # job.sh must not take the end of the training before this one for the end of the job.
         self._change(has_begun=True, has_finished=False)
         # With this flag one idle allocation ends the job, so it is set only if no other training
         # has finished here.
@@ -200,7 +207,8 @@ class RequeueGuard:
         number = allocation.finished
         if self._is_repeating:
             # A resume that fell back, as behind a damaged checkpoint, must pass the step that was
-            # saved. A training from step 0 may pass it by mere luck, which does not count.
+            # saved. A training from step 0 may pass it by mere luck, which does not count. Nor does
+            # one that branches anew from the same checkpoint in each allocation (`has_repeated`).
             is_further = (
                 not allocation.record.has_repeated and 0 < self._began < earlier.saved < step
             )
@@ -213,6 +221,7 @@ class RequeueGuard:
             self._note_progress()
             self._change(training=number)  # a restart may skip its finished trainings
         # An earlier member of an ensemble must not take the place of the one that was stopped.
+        # But a record without a saved step has no place to lose.
         if number >= allocation.record.training or not allocation.record.saved:
             self._change(directory=self._directory, checkpoint=path, began=self._began, saved=step)
         self._write()
@@ -226,6 +235,8 @@ class RequeueGuard:
             return
         # A restart passes through its finished trainings again, which is no progress.
         is_later = allocation.finished >= allocation.earlier.training
+        # A run that has neither resumed nor made a step has not begun, and is no progress either.
+        # `is_later` counts new trainings that reuse a finished one's directory.
         if self._began is not None and (self._digest not in finished or is_later):
             self._note_progress()
         allocation.finished += 1
@@ -237,6 +248,7 @@ class RequeueGuard:
         # The dict drops duplicates and keeps the order, so the limit forgets the oldest digests.
         finished = tuple(dict.fromkeys((*finished, self._digest)))[-MAX_FINISHED:]
         self._change(has_finished=True, has_repeated=False, finished=finished)
+        # Without a file there is no outdated record to correct, and none need be left behind.
         if os.path.exists(allocation.path):
             self._write()
 
@@ -277,6 +289,7 @@ class RequeueGuard:
         ending.replace_failure_code(1)
         self._allocation.refusal = ""
         self._change(is_preempted=False, is_refused=False)
+        # Without a file there is no request to take back, and none need be left behind.
         if os.path.exists(self._allocation.path):
             self._write()
 
@@ -286,6 +299,7 @@ class RequeueGuard:
         Such a program begins at step 0 in every allocation, and still gets further.
         """
         saved = self._allocation.earlier.checkpoint
+        # `realpath("")` is the working directory, within which most checkpoints lie.
         if not (self.weights and saved):
             return False
         # `weights` may name the checkpoint, or the run's folder above it.

@@ -92,6 +92,7 @@ def recording(names: Sequence[str], answer: str = RUN_ANSWERS) -> Iterator[None]
     # must count for the run within it.
     if not _recorders:
         _early.clear()
+        # The signals that still count stay, so that the message of Preempted can name them.
         _received.intersection_update(_unanswered)
     # A signal that the last run could not answer stops this run; see `pass_on`.
     _early.update(_unanswered.intersection(_signal_numbers(names)))
@@ -103,6 +104,8 @@ def recording(names: Sequence[str], answer: str = RUN_ANSWERS) -> Iterator[None]
     try:
         with handling(dict.fromkeys(_signal_numbers(names), record)), sparing_children():
             yield
+    # Lightning and Trainer stop with SystemExit. Any other error is a failure, which submitit must
+    # report and not requeue.
     except (Preempted, SystemExit) as stop:
         if isinstance(stop, Preempted):
             guard.conclude(stop)
@@ -110,6 +113,7 @@ def recording(names: Sequence[str], answer: str = RUN_ANSWERS) -> Iterator[None]
             raise SystemExit(REQUEUE) from stop
         raise
     else:
+        # A signal in the last step stops no run, but the submitted function may have more to do.
         _hand_back(of_submitit)
     finally:
         _recorders.pop()
@@ -302,6 +306,7 @@ def pass_on(votes: Array, names: Sequence[str]) -> None:
     """
     # Only a run on the main thread has handlers; see `recording`.
     is_main_thread = threading.current_thread() is threading.main_thread()
+    # A signal within the last step has cast a vote; one after the loop was only recorded.
     if is_main_thread and (votes[LEAVE] or _early):
         _unanswered.update(_signal_numbers(names))
 

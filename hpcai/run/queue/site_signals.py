@@ -64,5 +64,6 @@ def _is_unhandled(number: int) -> bool:
     Python does not know of the handlers that native libraries set, but Linux does: bit N - 1 of
     SigCgt says that signal N is caught.
     """
+    # Without /proc, only Python's handlers are known.
     caught = int(linux.read_field("/proc/self/status", "SigCgt") or "0", 16)
     return signal.getsignal(number) == signal.SIG_DFL and not caught >> (number - 1) & 1
