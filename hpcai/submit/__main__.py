@@ -165,12 +165,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     submit_arguments, training = split_at_dashes(sys.argv[1:] if arguments is None else arguments)
     try:
         args = ParserBeforeTraining("hpcai.submit", __doc__, SubmitOptions).parse(submit_arguments)
-        # `-- --help` is answered here, since a job would wait in the queue only to print it.
+        # `-- --help` is answered here, since a job would wait in the queue only to print it. After
+        # a program, --help is that program's own option.
         if not _is_program(training) and only_prints(training):
             parse(training)  # prints what was asked for, such as the help
             return 0
         return _submit(args, training)
     except (HpcaiError, OSError, MemoryError) as error:
+        # MemoryError, since the checks load data, and a login node may limit a user's memory.
         _say(f"error: {one_line(error)}")
         return getattr(error, "exit_code", 1)
 
@@ -280,6 +282,7 @@ def _resume_check(args: SubmitOptions, command: list[str]) -> _Submission:
     if args.checkpoints and not args.save_signal:
         args = dataclasses.replace(args, save_signal="TERM")
     given = {name: getattr(args, name) for name in torch_options.CHECK_OPTIONS}
+    # An option that is not given is left out, so that the default of `hpcai torch` holds.
     flags = [f"{flag(name)}={value}" for name, value in given.items() if value]
     command = ["-m", module, "--check-resume", *flags, *words]
     time = args.check_time or min(args.time, CHECK_TIME, key=seconds)
@@ -304,7 +307,8 @@ def _with_gpus(job: BatchJob, program: Sequence[str]) -> tuple[BatchJob, list[st
     if not gpus.takes_device(command):
         return job, []
     reserved = SCHEDULERS[job.scheduler].reservation(job)
-    # A sweep may vary --device, but all tasks of an array share one reservation.
+    # A sweep may vary --device, but all tasks of an array share one reservation. A job without a
+    # sweep counts as one task without flags.
     devices = {gpus.given_device([*command, *task]) for task in job.tasks or [[]]}
     notes = []
     # Only if the user has said nothing about GPUs. Whole nodes bring theirs, and an explicit
@@ -317,7 +321,8 @@ def _with_gpus(job: BatchJob, program: Sequence[str]) -> tuple[BatchJob, list[st
         return job, notes
     notes += sorted({line for device in devices for line in gpus.warnings(device, reserved)})
     flags = gpus.device_flags(None, reserved)
-    # No task names a device, so the reserved GPUs would stay idle.
+    # No task names a device, so the reserved GPUs would stay idle. `flags` is empty if the request
+    # is for no GPUs, as with --gres=none.
     if devices == {None} and flags:
         job = job._replace(arguments=[*job.arguments, *flags])
         notes.append(f"{reserved.source} reserves GPUs: --device cuda is added")
@@ -332,6 +337,7 @@ def _with_cores(job: BatchJob, notes: list[str]) -> tuple[BatchJob, list[str]]:
     """
     # A rank uses one GPU at most, so further GPUs need no cores.
     gpus_per_rank = min(1, SCHEDULERS[job.scheduler].reservation(job).per_rank)
+    # The user's choice of one core stands, but only a rank with a GPU needs the warning.
     if gpus_per_rank and job.cpus_per_rank == 1:
         return job, [*notes, gpus.ONE_CORE_NOTICE]
     cpus = round(gpus.CORES_PER_GPU * gpus_per_rank * job.ranks_per_node)

@@ -112,7 +112,8 @@ def of_slurm(variables: Mapping[str, str], seen: Processors) -> Allocation:
     # Slurm's CPUs are hardware threads, unless the site or the job hides all but one of each core.
     threads_per_core = max(1, seen.cpus // seen.cores)
     # A count that equals the cores is ambiguous: on an unconfined node it may also be half of the
-    # threads. So it counts cores only if the job is confined, or has asked for one thread a core.
+    # threads. So it counts cores only if the job is confined (by a cgroup, or only by the script's
+    # affinity), or has asked for one thread a core.
     hides_threads = cpus[0] == seen.cores and (
         seen.visible_cpus < seen.machine_cpus
         or seen.cpus < seen.machine_cpus
@@ -121,6 +122,7 @@ def of_slurm(variables: Mapping[str, str], seen: Processors) -> Allocation:
     cpus_per_core = 1 if hides_threads else threads_per_core
     # The launcher takes one share for all nodes, so the share must fit the tightest node.
     cpus_per_rank = min(node_cpus // ranks for node_cpus, ranks in zip(cpus, tasks, strict=True))
+    # A count that the user has asked for wins, even if the site has given whole nodes.
     cpus_per_rank = count(variables.get("SLURM_CPUS_PER_TASK")) or cpus_per_rank
     # In hardware threads, the unit of `seen`, whichever unit Slurm counts.
     held_threads = cpus[0] // cpus_per_core * threads_per_core
@@ -142,6 +144,8 @@ def _slurm_gpus(
 
     Each option of sbatch leaves a different variable, and these differ between Slurm's versions.
     """
+    # max(tasks), since ranks on the fullest node get the fewest GPUs. The number of sockets is not
+    # known, so one is assumed.
     ranks_by_variable = {  # the ranks that share the GPUs which each variable counts
         "SLURM_GPUS_PER_TASK": 1,
         "SLURM_GPUS_PER_NODE": max(tasks),
@@ -159,6 +163,7 @@ def _slurm_gpus(
     # --gres leaves no variable of its own, but only whole nodes bring GPUs that nobody asked for.
     gpus_on_node = count(variables.get("SLURM_GPUS_ON_NODE"))
     gpus_on_node = gpus_on_node or len(re.findall("[0-9]+", variables.get("SLURM_JOB_GPUS", "")))
+    # tasks[0], since both variables describe the first node, on which the script runs.
     if gpus_on_node and not whole_nodes:
         return gpus.Reservation(gpus_on_node / tasks[0], "--gres")
     return gpus.Reservation(whole_nodes=whole_nodes, present=gpus_on_node > 0)
@@ -182,6 +187,7 @@ def of_pbs(
         return Allocation()
     # A chunk is PBS's unit of resources. Only the first kind is read: `seen` is of the first node.
     chunk = dict(re.findall(r"(\w+)=([^:]*)", select.partition("+")[0]))
+    # Without mpiprocs, PBS lists a chunk once in $PBS_NODEFILE.
     chunk_ranks = count(chunk.get("mpiprocs")) or 1
     # PBS may put several chunks on one node, so scale by the ranks that the node really has.
     cpus = count(chunk.get("ncpus")) * max(tasks) // chunk_ranks

@@ -24,6 +24,7 @@ class AnswerLine(NamedTuple):
 
 def say(text: str) -> AnswerLine:
     """Return a line for the job's log."""
+    # The name must not be empty: bash's `read` takes two tabs for one, and would lose the text.
     return AnswerLine("say", "-", text)
 
 
@@ -48,6 +49,7 @@ def send(lines: Iterable[AnswerLine]) -> None:
     carries file names that are not valid UTF-8.
     """
     for verb, name, value in lines:
+        # A backslash is escaped too, or %b would read the \n of a value as a line break.
         text = "".join(
             chr(byte) if 32 <= byte < 127 and byte != ord("\\") else f"\\x{byte:02x}"
             for byte in os.fsencode(value)

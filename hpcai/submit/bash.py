@@ -74,6 +74,7 @@ def log_pattern(folder: str, name: str) -> str:
             "Slurm writes no log into a folder with a backslash in its name, got "
             f"{_short(folder)}; give another as --run-dir"
         )
+    # Slurm reads %% as a plain %. rstrip keeps the root directory from giving //NAME.
     return f"{folder.rstrip('/').replace('%', '%%')}/{name}"
 
 

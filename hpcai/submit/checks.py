@@ -100,7 +100,8 @@ def check_sbatch_options(options: Sequence[str]) -> None:
                 f"--sbatch={option!r}: {match[0]} is set by the script itself; {instead}"
             )
         value = option.removeprefix(match[0])
-        # A second option after the space would escape the check above.
+        # A second option after the space would escape the check above. With nothing after the
+        # space, the option would get an empty value.
         if value.startswith(" ") and (not value.strip() or value.strip().startswith("-")):
             raise UsageError(
                 "--sbatch: expected one option each, with its value after = or a space, got "
@@ -167,7 +168,8 @@ def program_name(command: Sequence[str]) -> str:
             "write -- FILE.py"
         )
     is_python = re.fullmatch(r"python[\d.]*", Path(first_word).name)
-    # `python train.py` is named and checked as train.py.
+    # `python train.py` is named and checked as train.py. Python's own options, as in `python -u
+    # train.py`, are not parsed, so only Python itself is checked then.
     if is_python and len(command) > 1 and (command[1] == "-m" or command[1].endswith(".py")):
         return program_name(command[1:])
     module, arguments = module_of(command)
@@ -210,10 +212,14 @@ def check_torch_program(command: Sequence[str], site: str, is_resume_check: bool
     """
     module, words = module_of(command)
     prefers_command = False
+    # A request for help names no program. Only the first word counts, since a --help after the
+    # program is that program's own option.
     if module not in ("hpcai.torch", "hpcai.torch.horovod") or asks_help(words[:1]):
         return []
     if module == "hpcai.torch":
+        # A --help after other options exits here, and must not do so in silence.
         options = torch_options.parse(words, None, prints_help=True)
+        # For `hpcai submit --check-resume`, _resume_check has put the flag there itself.
         if options.check_resume and not is_resume_check:
             raise UsageError(
                 "--check-resume: expected it before --, got it after `hpcai torch`, where the job "
@@ -225,6 +231,8 @@ def check_torch_program(command: Sequence[str], site: str, is_resume_check: bool
     if not words or words[0] == "-m":
         return []
     name = words[0]
+    # For hpcai.torch.horovod, which makes this same call in the job. The name is no module here,
+    # and `parse` has already checked the arguments of hpcai.torch.
     program_files.check_words(name, False, ())
     try:
         program_files.find(name, prefers_command)
@@ -277,6 +285,7 @@ def program_warnings(command: Sequence[str], ranks: int, has_pattern: bool = Fal
             f"warning: unless {script} connects its ranks itself, each is a world of one "
             f"and trains alone; for PyTorch, Lightning, Trainer and accelerate {advice}"
         )
+    # With --checkpoints the batch script stops and requeues a program that knows no signal.
     if not has_pattern and not re.search("hpcai|USR1", text):
         found.append(
             f"warning: {script} names neither hpcai nor USR1; unless it answers that signal, it "
@@ -312,6 +321,7 @@ def data(options: Options) -> Dataset | None:
             return None
         return resolve.load_local(TrainingSettings.of(options))
     except (HpcaiError, OSError) as error:
+        # Before a job is queued, unreadable data is a mistake in the command: exit code 2.
         raise UsageError(str(error)) from None
 
 
@@ -319,7 +329,8 @@ def total_steps(options: Options, dataset: Dataset | None) -> int | None:
     """Return the steps of a whole run; None if they depend on the data and `dataset` is None."""
     limits = [] if options.steps is None else [options.steps]
     per_epoch = sharding.steps_per_epoch(dataset.train_samples, options.batch) if dataset else None
-    # With both --steps and --epochs, training ends at whichever comes first.
+    # With both --steps and --epochs, training ends at whichever comes first. Without the data set
+    # only --steps is known, which is then an upper bound.
     if options.epochs and per_epoch:
         limits.append(options.epochs * per_epoch)
     return min(limits, default=None)
@@ -337,6 +348,7 @@ def _require_writable(folder: Path) -> None:
             if len(os.fsencode(existing.name)) > NAME_BYTES:
                 raise OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG))
             existing = existing.parent
+        # Not os.access, which would accept a plain file as the folder, and sees no quota.
         with tempfile.TemporaryFile(dir=existing):
             pass  # creating the file is the test
     except OSError as error:

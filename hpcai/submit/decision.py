@@ -122,6 +122,7 @@ _AGAIN = "the same command goes on from the newest checkpoint"
 
 RULES = (
     # First, since the signal may itself have caused the problem, by killing a helper command.
+    # Without a problem, the code is None if job.sh has skipped the launch for the signal.
     RequeueRule(
         "the signal to stop comes before the ranks start",
         lambda end: end.is_interrupted and (end.code is None or end.problem),
@@ -137,7 +138,8 @@ RULES = (
         "not requeued: {work} gets no further; see the lines above",
         code=2,
     ),
-    # The program uses the signal as a time budget. A requeue would train from step 0 again.
+    # The program uses the signal as a time budget. A requeue would train from step 0 again. Only 0
+    # shows that: a program that lets the stop through may load the checkpoint itself.
     RequeueRule(
         'a training with `resume="never"` was stopped, and the program ends with 0',
         lambda end: end.client == "stopped" and not end.can_resume and end.code == 0,
@@ -145,14 +147,17 @@ RULES = (
         f"{_ENDED}; not requeued, since its stopped run does not resume",
     ),
     # The record counts, since frameworks change the exit code: Hydra turns 85 into 1, and a sweep
-    # may swallow the stop and end with 0.
+    # may swallow the stop and end with 0. The trainer ends with 85 only after a save, so that code
+    # is proof even if the record could not be written.
     RequeueRule(
         "a training has saved for a signal, whatever the program's exit code",
         lambda end: end.client == "stopped" or (end.kind == "training" and end.code == REQUEUE),
         "requeue",
         "a checkpoint is written",
     ),
-    # Such a program may end with 0 after saving, so 0 does not prove that it is complete.
+    # Such a program may end with 0 after saving, so 0 does not prove that it is complete. The
+    # scheduler may have signaled only the ranks (is_preempted, is_ending), and their death must not
+    # be blamed on the checkpoint by the retries below.
     RequeueRule(
         "a program with `--checkpoints` was stopped or preempted",
         lambda end: (
@@ -187,7 +192,8 @@ RULES = (
         "requeue",
         "the signal to stop came before training had begun",
     ),
-    # Any exit code may be the effect of Slurm's TERM, even 0.
+    # Any exit code may be the effect of Slurm's TERM, even 0. A finished training ends the job only
+    # with 0, since TERM may have killed what comes after it, such as an evaluation.
     RequeueRule(
         "Slurm is preempting the job, and no training has finished it",
         lambda end: end.is_preempted and (end.code or end.client != "finished"),
@@ -223,7 +229,8 @@ RULES = (
         "requeue",
         "ranks or a node were lost",
     ),
-    # Before the retries, since a lost node is not the checkpoint's fault.
+    # Before the retries, since a lost node is not the checkpoint's fault. Any other program that
+    # fails is not requeued, since it is not known to resume.
     RequeueRule(
         "a node is lost, and `mpirun` hides that or a program with `--checkpoints` has failed",
         lambda end: (

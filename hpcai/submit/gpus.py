@@ -108,6 +108,8 @@ def _given_options(command: Sequence[str]) -> dict[str, Any]:
         name, equals, value = word.partition("=")
         if name in ("--config", "--device", "--model"):
             given[name.removeprefix("--")] = value if equals else following
+    # Only a file of options can name a device that the scan has missed, and only the trainer reads
+    # one.
     if module != "hpcai.train" or "config" not in given:
         return given
 
@@ -146,8 +148,10 @@ def warnings(device: str | None, reservation: Reservation) -> Iterator[str]:
             f"warning: {reservation.source} reserves {reservation.per_rank:g} GPUs per rank, but a "
             "rank uses one and the others stay idle; start more ranks per node, or reserve fewer"
         )
+    # Not for auto, which takes the GPUs of a whole node by itself.
     elif reservation.present and device in (None, "cpu"):
         yield "warning: the job's nodes have GPUs, which stay idle without --device cuda"
+    # Whole nodes bring their GPUs without a request.
     elif device == "cuda" and not reservation.per_rank and not reservation.whole_nodes:
         yield (
             "warning: expected a job with GPUs for --device cuda, got "

@@ -105,7 +105,8 @@ def for_slurm(library: str, offered: Sequence[str], default: str, has_mpirun: bo
         supported = ["pmix", "pmi2"]
     else:
         supported = ["pmi2"]
-    # The default may carry a version, as in pmix_v4.
+    # The default may carry a version, as in pmix_v4. If the default is not known, Cray's MPI still
+    # gets plain srun, which is how its sites start it.
     if default.partition("_v")[0] in supported or (is_cray(library) and not default):
         return "srun"
     for plugin in supported:
@@ -147,6 +148,7 @@ def _srun(facts: JobFacts, plugin: str) -> LaunchPlan:
     is_bound_by_variable = (
         "SLURM_CPU_BIND" in facts.variables and "SLURM_CPU_BIND_TYPE" not in facts.variables
     )
+    # --hint is a binding too, which srun does not combine with --cpu-bind.
     if is_bound_by_variable or _has_option(facts, "cpu-bind", "hint"):
         return LaunchPlan(command, variables)
     cores = facts.allocation.cores_per_rank
@@ -154,9 +156,11 @@ def _srun(facts: JobFacts, plugin: str) -> LaunchPlan:
     has_cpu_count = any(map(facts.variables.get, cpu_count_variables)) or _has_option(
         facts, "c", "cpus-per-task"
     )
-    # Options that change the layout make the computed share wrong.
+    # Options that change the layout make the computed share wrong. With the user's own count of
+    # CPUs that share is not used, so binding stays safe.
     if not has_cpu_count and _has_option(facts, "n", "ntasks", "ntasks-per-node", "N", "nodes"):
         return LaunchPlan(command, variables)
+    # One core is srun's default, and 0 means that ranks share cores.
     if not has_cpu_count and cores > 1:
         # else srun would bind each rank to one core, and leave the rest idle
         command.append(f"--cpus-per-task={cores}")
@@ -182,6 +186,7 @@ def stale_memory(launcher: str, facts: JobFacts) -> list[str]:
     again, and MPI_Init then fails on a node that still has such a file.
     """
     is_requeued = count(facts.variables.get("SLURM_RESTART_COUNT"))
+    # Only ranks that srun starts are named by JOB.STEP.
     if not (is_requeued and launcher.startswith("srun") and "MPICH" in facts.library):
         return []
     ids = []
@@ -228,6 +233,7 @@ def _mpirun(facts: JobFacts, _plugin: str) -> LaunchPlan:
     # The user binds, or changes the number of ranks, which makes the computed share wrong.
     if _has_option(facts, "bind-to", "map-by", "cpu-set", "cpu-list", "rankfile", "n", "np", "ppn"):
         cores = 0
+    # Outside a job there are no tasks, and a note on other jobs' cores would mislead.
     elif allocation.tasks and (obstacle := _obstacle_to_binding(facts)):
         notes.append(f"ranks are not bound to cores, since {obstacle}")
         cores = 0
@@ -264,6 +270,7 @@ def _open_mpi_options(facts: JobFacts, cores: int) -> list[str]:
             options += ["--hostfile", facts.allocation.hostfile]
         # Without PBS's library Open MPI starts its daemons by ssh, which passes no variables on.
         names = {name for name in facts.variables if name.startswith(PASSED_VARIABLES)}
+        # isidentifier drops exported functions such as BASH_FUNC_module%%, which are no variables.
         for name in sorted(names.union(filter(str.isidentifier, facts.of_site))):
             # This node's GPUs and paths would be wrong on the other nodes.
             if not name.endswith("_VISIBLE_DEVICES") and name not in OF_THIS_NODE:
@@ -271,6 +278,7 @@ def _open_mpi_options(facts: JobFacts, cores: int) -> list[str]:
     # "none" must be said, since Open MPI binds by default.
     if not _has_option(facts, "bind-to"):
         options += ["--bind-to", "core" if cores else "none"]
+    # With neither a count for each node nor cores to give, Open MPI's default mapping will do.
     if (ranks_per_node or cores) and not _has_option(facts, "map-by"):
         # ppr puts equally many ranks on each node. Uneven nodes are filled by their slots instead.
         mapping = f"ppr:{ranks_per_node}:node" if ranks_per_node else "slot"

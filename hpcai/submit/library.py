@@ -49,6 +49,7 @@ def mpirun_of(library: Path, version: str) -> Path | None:
     """Return the mpirun that was installed with a library."""
     suffix = "openmpi" if "Open MPI" in version else "mpich"  # Debian has both in /usr/bin
     # The library lies in PREFIX/lib, or one level deeper, as in Debian's /usr/lib/x86_64-linux-gnu.
+    # ldd may name a link outside that installation, hence resolve().
     for prefix in library.resolve().parents[1:3]:
         # The suffix comes first, since Debian's plain mpirun may be that of the other MPI.
         for name in (f"mpirun.{suffix}", "mpirun"):
@@ -87,6 +88,7 @@ def _output(*command: str) -> str:
 def version(command: Sequence[str]) -> str:
     """Return the text of MPI_Get_library_version, which needs no MPI_Init. Raises: SystemExit."""
     if library := linked(command):
+        # AttributeError: a library from before MPI 3 lacks the function.
         with contextlib.suppress(OSError, AttributeError):
             text = ctypes.create_string_buffer(MAX_VERSION_BYTES)
             ctypes.CDLL(str(library)).MPI_Get_library_version(text, ctypes.byref(ctypes.c_int()))

@@ -54,6 +54,7 @@ def status_of(log: Path) -> tuple[str, int | None]:
     try:
         job, _, code = log.with_suffix(".status").read_text(encoding="ascii").strip().partition(" ")
     except (OSError, ValueError):
+        # ValueError: the file holds bytes that are not ASCII, so no job has written it.
         return "", None
     exit_code = int(code) if code.isdecimal() else None
     # The id becomes an argument of scontrol or qstat, so nothing else may pass for one.

@@ -35,7 +35,8 @@ def of_task(job: BatchJob, task: int) -> BatchJob:
     values.pop(PLACEHOLDER, None)
     names = re.compile(f"(?<![$])(?:{'|'.join(map(re.escape, values))})")  # ${NAME} is the shell's
 
-    # Inside the user's quotes, shlex.quote's own quotes would not protect a value from bash.
+    # Inside the user's quotes, shlex.quote's own quotes would not protect a value from bash. A
+    # value that needs no quotes, such as 0.1, is safe anywhere.
     for match in names.finditer(job.save_command):
         value = values[match[0]]
         if shlex.quote(value) != value and _ends_in_quotes(job.save_command[: match.start()]):
@@ -73,6 +74,7 @@ def _check_save_command(line: str) -> None:
         raise UsageError(f"expected {PLACEHOLDER} in --restart-args, got it in --save-command")
     # -n only parses the line, and runs nothing.
     syntax = subprocess.run(["bash", "-n", "-c", line], capture_output=True, check=False)
+    # bash accepts a blank line, but the job would wait for a save that nothing has asked for.
     if syntax.returncode or not line.strip():
         raise UsageError(f"--save-command: expected a line of bash, got {line!r}; correct it")
 
@@ -100,7 +102,8 @@ def check(job: BatchJob) -> list[str]:
             f"warning: --checkpoints {job.checkpoints!r} keeps its $ as text, so it may match "
             "nothing. To expand a variable, put the pattern in double quotes"
         )
-    # A name with a number and no wildcard is probably what the shell made of an unquoted *.
+    # A name with a number and no wildcard is probably what the shell made of an unquoted *. Only
+    # the stem counts, since the digits of run1/last.h5 number no checkpoint.
     if not glob.has_magic(job.checkpoints) and re.search("[0-9]", Path(job.checkpoints).stem):
         notes.append(
             f"warning: --checkpoints {job.checkpoints!r} matches only this one checkpoint. If "

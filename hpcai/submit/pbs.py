@@ -144,6 +144,7 @@ def job_name(folder_name: str) -> str:
     >>> job_name("lr=0.1,seed=2"), job_name("-x")
     ('lr_0.1_seed_2', 'x')
     """
+    # PBS limits a name's length, and a leading dash would look like an option after -N.
     return re.sub(r"[^A-Za-z0-9_.+-]", "_", folder_name).lstrip("_.+-")[:200] or "hpcai"
 
 
@@ -179,6 +180,7 @@ def directives(job: BatchJob, requeues: bool) -> list[str]:
     # sbatch passes on by default.
     options += ["-j oe", "-S /bin/bash", "-V"]
     extra_options = [_split(option) for option in job.more]
+    # A second -r would contradict the user's own, such as --qsub='-r n'.
     if requeues and "-r" not in dict(extra_options):
         # Rerunnable, so that PBS starts the job again after a preemption.
         options.append("-r y")
@@ -229,6 +231,7 @@ def setup(job: BatchJob) -> list[str]:
     folder = quote(job.folder) if job.folder else '"${PBS_O_WORKDIR:-.}"'
     lines += [
         f"log={folder}/pbs-{log_name}.log",
+        # A script that is run by hand, outside a job, keeps its directory and its terminal.
         'if [[ -n $PBS_JOBID ]]; then cd "$PBS_O_WORKDIR" && exec >>"$log" 2>&1 || exit 1; fi',
     ]
     # With ompthreads in --select, the variable holds the user's own choice.
@@ -265,6 +268,8 @@ def resubmit_flags(report: LaunchReport, variables: Mapping[str, str]) -> list[s
     attributes = dict(re.findall(r"^ +(\S+) = (.*)$", report.account, re.MULTILINE))
     # -V passes on the environment, by which the new job learns of the first job and the restarts.
     flags = ["-V"]
+    # Not all of Resource_List, which also has the totals that PBS derives from select. ALCF refuses
+    # a job without filesystems.
     for name in ("select", "place", "walltime", "filesystems"):
         if value := attributes.get(f"Resource_List.{name}"):
             flags += ["-l", f"{name}={value}"]
@@ -378,7 +383,7 @@ def _qstat(*words: str) -> tuple[dict[str, dict[str, str]], str]:
 def _active(job_ids: Sequence[str]) -> set[str] | None:
     """Return the jobs that have not ended; None if the server did not answer."""
     jobs, errors = _qstat("-f", *job_ids)
-    # qstat also reports an ended job as an error, but that is an answer.
+    # qstat also reports an ended job as an error, but that is an answer. So is any listed job.
     if not jobs and not re.search("Unknown Job Id|has finished", errors):
         return None
     # F is a finished job, and X a finished task of an array.

@@ -59,6 +59,7 @@ def statements(
     planned = launchers.plan(launcher, facts)
 
     notes = list(planned.notes)
+    # srun and PALS belong to the site, but each MPI has an mpirun of its own.
     if launcher == "mpirun" and command:
         planned.command[0], warnings = _mpirun_for(command, args, variables.get("PATH", ""))
         notes += warnings
@@ -77,6 +78,7 @@ def statements(
         # Where the device is known, GPUs count only if the ranks will compute on them.
         has_gpus = "cuda" in (given_device, *device_flags) or (has_gpus and given_device == "auto")
 
+    # Not for 0, which may also mean that the share of cores is unknown.
     if has_gpus and job_allocation.cores_per_rank == 1:
         notes.append(gpus.ONE_CORE_NOTICE)
 
@@ -111,6 +113,8 @@ def _mpirun_for(command: Sequence[str], args: HostFacts, path: str) -> tuple[str
     The batch script has put Python's directory before the user's `path`, for Python's own MPI.
     """
     folder, _, users_path = path.partition(os.pathsep)
+    # Whether the mpirun on PATH is the one beside Python, in the directory that the script has put
+    # first. If site.sh has put another before that, the user has chosen.
     is_pythons = Path(args.mpirun).parent == Path(folder) == Path(sys.executable).parent
     if linked := library.linked(command):
         own = library.mpirun_of(linked, args.library)
@@ -126,7 +130,7 @@ def _mpirun_for(command: Sequence[str], args: HostFacts, path: str) -> tuple[str
         fits = is_chosen and library.is_of_open_mpi(args.mpirun) == is_open_mpi
         return "mpirun" if fits else str(own), []
     # A command such as a shell script does not show its MPI. If there are two to choose from, the
-    # wrong one would fail in silence, so warn.
+    # wrong one would fail in silence, so warn. For a Python program, Python's mpirun is right.
     users = shutil.which("mpirun", path=users_path)
     if (
         is_pythons

@@ -57,6 +57,7 @@ class Restarts:
             # have mended the cause of a failure, or removed the checkpoints to start afresh.
             record = record._replace(checkpoint="", rejected=(), fallen_to=())
             # A job that began under hpcai 0.7 keeps its order and its rejections across an upgrade.
+            # Its program has run since that record was written, so changed files count as its work.
             if of_0_7.seen:
                 record = of_0_7._replace(is_running=True)
         self._listing = search.find(checkpoints, record, is_witnessed=has_ended)
@@ -125,6 +126,7 @@ class Restarts:
         failed = self._usable.pop()
         # A failure does not prove the file damaged, and the program will write that name again.
         yield self._keep(failed)
+        # failures=0, since the older checkpoint gets a retry of its own.
         yield from self._resume(
             record._replace(
                 rejected=(*record.rejected, failed.version),
@@ -143,6 +145,7 @@ class Restarts:
                 return
             if self._has_saved:
                 yield from self._tell_of_newest()
+            # Until the next start, a file that changes is not the program's work (search.find).
             self._write(self._record._replace(is_running=False))
         except OSError as error:
             # Only a warning: the next search can still order by numbers and times, and an error

@@ -137,7 +137,8 @@ def _script(job: BatchJob, comments: Sequence[str], function: str, requeues: boo
         *_tasks(job, scheduler.task_index, is_program=function != "run_training"),
         "",
     ]
-    # For the mpirun of Python's own environment. PATH cannot hold a directory with a colon.
+    # For the mpirun of Python's own environment. A template's plain `python` names no directory,
+    # and PATH cannot hold one with a colon.
     if os.path.isabs(job.python) and ":" not in job.python:
         lines.append("PATH=${python%/*}:$PATH")
     lines += [
@@ -169,7 +170,8 @@ def _tasks(job: BatchJob, index: str, is_program: bool) -> list[str]:
     for number, task in enumerate(job.tasks):
         own = pattern.of_task(job, number)
         settings = [f"options+=({join(task)})", *_restart_settings(own)]
-        # Only a program's command line has placeholders such as {task}, filled in for each task.
+        # Only a program's command line has placeholders such as {task}, filled in for each task. A
+        # line without any is not repeated, since a sweep may have thousands of tasks.
         if is_program and own.arguments != list(job.arguments):
             settings.insert(0, f"options=({join(own.arguments)})")
         lines.append(f"    {number}) {'; '.join(settings)} ;;")
@@ -223,6 +225,7 @@ def templates() -> dict[str, str]:
     return {
         "train.sbatch": train(BatchJob()),
         "train-gpu.sbatch": train(on_gpus),
+        # A server needs less notice than a training: it only answers its open requests.
         "serve.sbatch": serve(BatchJob(name="hpcai-serve", signal_seconds=60)),
         "bench.sbatch": bench(BatchJob(name="hpcai-bench", time="0:15:00")),
         "train.pbs": train(BatchJob(scheduler="pbs")),

@@ -124,6 +124,7 @@ class OrderedCheckpoints(NamedTuple):
         # A name such as last.pt speaks against the times too. Against a backup it does so even if
         # the times are true, since GROMACS modifies its backup after the checkpoint.
         if not self.is_witnessed or _BACKUP.search(os.path.basename(newest.path)):
+            # A checkpoint that the record knows was written earlier, whatever its name says.
             unseen = [one for one in others if one in self.unseen]
             rivals += [
                 one for one in unseen if _rank_of_name(one.path) > _rank_of_name(newest.path)
@@ -160,6 +161,7 @@ class OrderedCheckpoints(NamedTuple):
                 f"match only {rival.path!r}"
             )
         # Only for a checkpoint that the recorded job has seen; any other may be this command's own.
+        # A record without a command gives nothing to compare.
         if record.command not in ("", command) and newest not in self.unseen:
             yield (
                 f"{newest.path!r} is of an unfinished job with another command line, and this job "
@@ -209,7 +211,8 @@ def find(pattern: str, record: PatternRecord, is_witnessed: bool = False) -> Ord
             # Sharing the newest's place lets the numbers decide between the two.
             places[one] = last + 1 if one.series in by_times else last
         else:
-            # What appeared while no job ran, such as a rewritten best.pt, counts as the oldest.
+            # What appeared while no job ran, such as a rewritten best.pt, counts as the oldest. But
+            # if the record's newest is gone too, a run by hand has probably got further.
             places[one] = last + 1 if record.is_running or not newest else -1
 
     groups = defaultdict(list)
@@ -242,7 +245,7 @@ def _known_places(
             continue
         # A fingerprint may miss what a step changes, such as a small head on a frozen model. So a
         # file such as last.pt that was rewritten during a job counts as new, if its name outranks
-        # the name of the record's newest.
+        # the name of the record's newest. Its path must be known: under a new path it is a copy.
         may_be_new = record.is_running and content in by_content and sizes[one.series] == 1
         if place is not None and not (may_be_new and _rank_of_name(one.path) > newest_rank):
             places[one] = place
@@ -261,6 +264,7 @@ def _in_order(
     """
     times: dict[FoundCheckpoint, int] = {}
     for series in _by_series(group):
+        # Times decide where the integers are equal, as between loss-0.9 and loss-0.2.
         series.sort(key=lambda one: (one.numbers, one.modified_ns))
         if series[0].series in by_times:
             # The sort is stable, so numbers still order equal times.
@@ -294,6 +298,7 @@ def _with_numbers(series: Sequence[FoundCheckpoint]) -> Iterator[FoundCheckpoint
     That takes the whole series: in 0.5, 1, 1.5 the 1 is no step number.
     """
     rows = [_NUMBER.findall(one.path) for one in series]
+    # Not strict: a path with a literal # shares a series with paths that have a number there.
     are_integers = [all(map(str.isdecimal, column)) for column in zip(*rows, strict=False)]
     for one, row in zip(series, rows, strict=True):
         yield one._replace(numbers=tuple(map(int, itertools.compress(row, are_integers))))
@@ -329,13 +334,15 @@ def _fingerprint(content: str) -> str:
 
 def matches(pattern: str) -> list[FoundCheckpoint]:
     """Return the checkpoints in no order of age. A link and its target count once."""
+    # The pattern is given in quotes, so no shell has expanded its ~.
     pattern = os.path.expanduser(pattern)
     # The pattern is also tried as a plain path, since a name such as a[1] does not match itself.
     paths = {path.absolute() for path in (Path(pattern), *expand(pattern))}
     by_version: dict[str, FoundCheckpoint] = {}
     # Real paths before links, so that a checkpoint keeps the name with its number.
     for path in sorted(paths, key=lambda path: (os.path.realpath(path) != str(path), path)):
-        # ** may reach restart.py's copies, which must not compete with their originals.
+        # ** may reach restart.py's copies, which must not compete with their originals. A user who
+        # names such a folder in the pattern wants to resume from the copy.
         is_kept_copy = KEPT_PREFIX in str(path) and KEPT_PREFIX not in pattern
         # A match without files is no checkpoint: an empty directory, or a dangling link.
         if not is_kept_copy and (stats := _file_stats(path)):
@@ -376,7 +383,8 @@ def _content(one: FoundCheckpoint) -> str:
         last = max(0, size - SAMPLE_BYTES)
         # Spread over the whole file, since checkpoints of one model may begin alike.
         offsets = [last * index // (SAMPLES - 1) for index in range(SAMPLES)]
-        # Non-blocking, since the pattern may match a named pipe.
+        # The pattern may match a named pipe. Opening it must not block, and its size of 0 skips
+        # pread, which fails on a pipe.
         with open(os.open(one.main_file, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
             samples = [os.pread(file.fileno(), SAMPLE_BYTES, at) for at in offsets if size]
         pieces = [str(size).encode(), *samples]

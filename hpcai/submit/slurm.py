@@ -121,12 +121,14 @@ def _gpus_per_rank(option: str, value: str, job: BatchJob) -> float | None:
     }
     # This option counts ranks for each GPU, the inverse of the others.
     if option == "ntasks-per-gpu":
+        # A count of 0 is left for sbatch to refuse.
         return 1 / max(1, gpus.total(value))
     if option not in sharing_ranks:
         return None
     # --gres=none is a request for no GPUs, which differs from no request.
     if value == "none":
         return 0
+    # --gres and --tres-per-task may also list other resources, such as nvme:100.
     count = gpus.total(value) if option.startswith("gpus") else gpus.among_resources(value)
     return None if count is None else count / sharing_ranks[option]
 
@@ -186,6 +188,7 @@ def check_with_slurm(job: BatchJob, script: str) -> None:
         listing = "".join(_query("srun", "--mpi=list"))
         offered = launchers.plugins(listing)
         # --test-only does not see the launcher. A listing without any known plugin proves nothing.
+        # All its words are searched, since a site may have a plugin that `plugins` does not know.
         if offered and plugin not in re.findall(r"\w+", listing):
             raise UsageError(
                 f"--launcher: expected a plugin of this Slurm ({', '.join(offered)}), got "
@@ -245,6 +248,7 @@ def full_time(report: LaunchReport) -> str:
     asked = re.search(r"--time=([0-9:-]+)$", report.directives, re.MULTILINE)
     limit = _field(report, "TimeLimit")
     # Without a log's folder the script is a template, whose time sbatch may have overridden.
+    # Without TimeMin, a person has lowered the limit, and that choice stands.
     if not (asked and limit and report.log and _field(report, "TimeMin")):
         return ""
     return asked[1] if durations.seconds(limit) < durations.seconds(asked[1]) else ""
@@ -358,7 +362,8 @@ def _await_end(job: str, logs: Sequence[Path], printer: LogPrinter, flags: Seque
         printer.print_for_a_while()
     printer.print_new()
     results = _ended(seen)
-    # Ask the accounting database only for tasks that the controller has forgotten.
+    # Ask the accounting database only for tasks that the controller has forgotten. The controller's
+    # answers win, since the database may lag behind.
     return _ended(_accounted(job, *flags)) | results if len(results) < len(logs) else results
 
 
@@ -416,13 +421,15 @@ def _query(*command: str) -> tuple[str, str]:
 def _states(job: str, *flags: str) -> States | None:
     """Return the tasks of a job that the controller still knows, or None if the query failed."""
     out, errors = _query("scontrol", *flags, "show", "job", job)
-    # "Invalid job id" is an answer: the controller has forgotten the job.
+    # "Invalid job id" is an answer: the controller has forgotten the job. With output, the text on
+    # stderr is only a warning.
     failed = errors and not out and "Invalid job id" not in errors
     return None if failed else _parse_states(out)
 
 
 def _accounted(job: str, *flags: str) -> States:
     """Return the tasks of a job from the accounting database; empty if the site has none."""
+    # --allocations leaves out the job's steps, which have states and exit codes of their own.
     table = ("--noheader", "--parsable2", "--allocations", "--format=JobID,State,ExitCode")
     out, _ = _query("sacct", *flags, *table, "-j", job)
     # An id is 7, 7_2 or 7_[3-5], and a state may have more words, as in "CANCELLED by 1000".

@@ -76,6 +76,7 @@ def begin(report: LaunchReport, arguments: Sequence[str]) -> Iterator[AnswerLine
             f"this job had ended with exit code {record.final_code} when Slurm requeued it, so "
             "nothing is started. To run it again, submit it again"
         )
+        # Slurm's own requeue has used up the mark, so the record need not stay for another start.
         yield from _finish(report, record._replace(was_preempted=False), record.final_code)
         return
     # A record that cannot be written does not stop the job: the exit code alone then decides.
@@ -94,6 +95,7 @@ def begin(report: LaunchReport, arguments: Sequence[str]) -> Iterator[AnswerLine
 
 def end(report: LaunchReport, arguments: Sequence[str]) -> Iterator[AnswerLine]:
     """Decide on the job, and do what Python can do of it. Raises: UsageError, OSError."""
+    # With a problem, `code` is job.sh's own code for it, and no launcher's.
     has_launched = bool(report.code) and not report.problem
     record = job_record.read(report.job_file)
     if not has_launched:  # the record's flags may still be those of the previous allocation
@@ -129,6 +131,8 @@ def end(report: LaunchReport, arguments: Sequence[str]) -> Iterator[AnswerLine]:
         yield from _finish(report, record, decision.code, facts.is_ending)
         return
     with contextlib.suppress(OSError):
+        # idle_time_limits is 0 for an allocation that `facts_of` has not judged, which must not
+        # reset the count. A client resets the count itself when it gets further.
         record = record._replace(
             idle_allocations=max(record.idle_allocations, facts.idle_time_limits)
         )
@@ -150,7 +154,8 @@ def facts_of(report: LaunchReport, record: JobRecord, restarts: Restarts | None)
     is_preempted = scheduler.is_preempted(report)
     is_signaled = bool(report.signals)
     # The scheduler may signal the ranks too, even before the script. So a program that has failed
-    # or could have saved counts as stopped, although the script has not stopped it.
+    # or could have saved counts as stopped, although the script has not stopped it. So does any
+    # program after TERM, which schedulers send to all processes of a job.
     has_obeyed = is_signaled and bool(code or report.save_signal or report.save_command)
     facts = JobEnd(
         kind=report.kind,
@@ -176,8 +181,8 @@ def facts_of(report: LaunchReport, record: JobRecord, restarts: Restarts | None)
         facts = facts._replace(checkpoint=checkpoint, failures=failures)
         facts = facts._replace(why_no_fallback=why_no_fallback)
 
-    # Progress is known only from a client's record or from --checkpoints. Any other program gets
-    # the benefit of the doubt, up to --max-restarts.
+    # Progress is known only from --checkpoints, or from the record of a client that has stopped for
+    # the signal. Any other program gets the benefit of the doubt, up to --max-restarts.
     if restarts is None and not record.is_preempted:
         return facts
     # A training that began at step 0 again also writes new files, which are no progress.
@@ -209,6 +214,7 @@ def _is_time_limit(report: LaunchReport, record: JobRecord) -> bool:
     """
     if not report.seconds_left:  # the scheduler has not told; steps that repeat then count
         return record.has_repeated
+    # A script for Slurm sets signal_seconds only with --checkpoints; else its directive tells.
     lead = re.search(r"--signal=\S*@(\d+)", report.directives)
     lead_s = count(report.signal_seconds) or (int(lead[1]) if lead else DEFAULT_SIGNAL_S)
     # A quarter of the used time is the allocation's last fifth. Without this bound, any signal in a
@@ -223,6 +229,8 @@ def _may_hide_loss(report: LaunchReport) -> bool:
     mpirun ends with 0 also when a node is lost, and with ULFM when all ranks are. If it cannot
     recover from a loss, it is killed or crashes.
     """
+    # The exit code 0 after a loss is known of Open MPI. The trainer is doubted under any MPI, since
+    # its files settle the question (finished.py).
     if report.launcher != "mpirun" or not (
         report.kind == "training" or "Open MPI" in report.library
     ):
@@ -259,7 +267,8 @@ def _finish(
 ) -> Iterator[AnswerLine]:
     """End the job. Its record stays only if a later start needs it."""
     # From Slurm 24.05 on, a job keeps the mark of a preemption through its own requeue. At its end
-    # Slurm then calls it PREEMPTED, or requeues it once more.
+    # Slurm then calls it PREEMPTED, or requeues it once more. But a job that Slurm is ending has
+    # work left, and a final_code would keep its next allocation from launching.
     may_mislead = record.was_preempted and not is_ending
     with contextlib.suppress(OSError):
         # --follow cannot trust Slurm's state then, nor find the last of a chain of jobs by itself.
@@ -287,7 +296,7 @@ def _requeue(report: LaunchReport, decision: Decision) -> Iterator[AnswerLine]:
             entry.partition("=") for entry in os.fsdecode(sys.stdin.buffer.read()).split("\0")
         )
         # The new job gets the environment from before site.sh, which it sources again. Otherwise
-        # site.sh would act twice.
+        # site.sh would act twice. os.environ stands in if a wrapper around Python passes no stdin.
         began_with = {name: value for name, _, value in entries if name} or dict(os.environ)
         variables = allocation.variables_for_new_job(began_with) | {
             "HPCAI_FIRST_JOB": report.first_job,

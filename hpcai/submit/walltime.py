@@ -162,6 +162,7 @@ def check(
     step_time = f"{1e3 * step_s:.1f} ms a step (measured in {timing.folder})"
     if total_steps is None:
         return step_time
+    # The run may already have more steps than the new --steps asks for.
     steps_left = max(0, total_steps - (timing.steps if resumes else 0))
     total_s = steps_left * step_s
     allocations = max(1, ceil(total_s / usable_s))
