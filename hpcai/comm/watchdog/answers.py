@@ -73,6 +73,7 @@ def is_at_work(answer: RankAnswer) -> bool:
     unless its main thread waits in another library ("foreign").
     """
     computes = detail(answer, "computes") and not detail(answer, "foreign")
+    # A silent rank shows no waits either, and must not pass for one at work.
     return bool(answer.snapshot and (computes or not waits(answer)))
 
 

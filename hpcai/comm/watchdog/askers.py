@@ -42,7 +42,8 @@ def run(questions: Sequence[Callable[[], T]], max_threads: int, limit_s: float) 
             results.put(question())
 
     threads: list[threading.Thread] = []
-    # Early threads may finish all questions, and then no further thread need start.
+    # Early threads may finish all questions, and then no further thread need start. `remaining`
+    # alone is no bound, since a new thread may not have taken its question yet.
     while remaining and len(threads) < min(max_threads, len(questions)):
         thread = threading.Thread(target=work, daemon=True, name="hpcai ask")
         try:

@@ -113,12 +113,15 @@ class Background:
             self._thread = threading.Thread(
                 target=_run_calls, args=[self._calls], daemon=True, name="hpcai background"
             )
-            # When this object is collected, None in the queue ends the thread.
+            # When this object is collected, None in the queue ends the thread. Not at exit, since
+            # an exit function may still start calls, which would then never run.
             weakref.finalize(self, self._calls.put, None).atexit = False
             _workers.add(self._thread)
             self._thread.start()
         _set_computing(True)
         with self._idle:
+            # Only at the first call: a running call that starts another must not make the
+            # background thread the caller.
             if self._caller is None:
                 self._caller = thread
                 outstanding[thread] = self
@@ -247,6 +250,7 @@ class Background:
             try:
                 with self._side_stream.after(mark, arguments):
                     call(*arguments)
+            # Also SystemExit, which would end the thread and leave `wait` hanging.
             except BaseException as error:
                 return _mark_call_error(error)
         return None
@@ -284,6 +288,8 @@ class OwnBackground(Background):
         its thread, such as autocast.
         """
         is_main = threading.current_thread() is threading.main_thread()
+        # Only the main thread has OpenMP's team to offer. With cupy nothing is taken: a call that
+        # is taken back loses its mark, and with it the GPU and the stream on which it was started.
         if not (threads.team.openmp and is_main and self._pending) or "cupy" in sys.modules:
             return
         # More pending calls than unfinished handles means that some call is not the caller's own.
@@ -311,6 +317,7 @@ class OwnBackground(Background):
                 self._idle.wait_for(self.idle)
             except BaseException:
                 # If the thread has begun to hand calls back, let it finish, to keep their order.
+                # Otherwise the interrupt need not wait for the running call, which may be stuck.
                 self._idle.wait_for(lambda: not calls or self.idle())
                 for call in calls:
                     self.start(call)
@@ -426,7 +433,8 @@ class Request:
             self._executor.wait()
         except BaseException as error:
             # A later call's error belongs to that call's `wait`; a signal handler's error is raised
-            # here.
+            # here. So is an earlier call's error if this call was skipped, since that error is the
+            # cause.
             has_ended = self._result or self._error
             if not has_ended or not getattr(error, "is_of_background_call", False):
                 raise
@@ -442,6 +450,7 @@ class Request:
 
 def _mark_call_error(error: BaseException) -> BaseException:
     """Mark an error as raised by a background call, not by a signal handler during a wait."""
+    # Through `vars`, since a program's error may forbid new attributes, as a frozen dataclass does.
     vars(error)["is_of_background_call"] = True
     return error
 
@@ -511,6 +520,7 @@ def acting(caller: threading.Thread, with_fast_path: bool = False) -> Iterator[N
 
 def why_abandoned(error: BaseException) -> str:
     """Return the reason for refusing a call while an abandoned call is still running."""
+    # An error without a message, such as KeyboardInterrupt, would leave a bare colon.
     summary = f"{type(error).__name__}: {error}".removesuffix(": ")
     return (
         f"after {summary}; a call that a Background runs still waits for the other ranks, so "
@@ -543,7 +553,8 @@ def only_computes() -> None:
 @contextlib.contextmanager
 def waiting() -> Iterator[None]:
     """Within this context the program only waits for a call, so the background gets its cores."""
-    # A deputy's wait says nothing about the program's thread, which may still compute.
+    # A deputy's wait says nothing about the program's thread, which may still compute. If the
+    # program has already said that it only waits, the end of this context must not undo that.
     if not computing or threading.current_thread() in deputies:
         yield
         return
@@ -570,6 +581,8 @@ def _update_fast_path() -> None:
     """
     if (kernels := native.kernels()) is not None:
         with _updating:
+            # `acts_as` wins: a deputy whose turn has come keeps its path, whatever it has queued
+            # itself.
             kernels.set_acts_as({thread.ident: 0 for thread in list(queued)} | acts_as)
 
 

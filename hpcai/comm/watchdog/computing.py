@@ -55,7 +55,8 @@ def extending_waits(comm: Any) -> Iterator[None]:
     All ranks enter it. They must depend on each other, so that no rank computes on for ever.
     """
     watcher = watch.of(comm.transport)
-    # Without a watchdog no rank can be asked, so the plain timeout holds.
+    # The plain timeout holds without a watchdog, and for a communicator of another world, whose
+    # waits the watchdog does not see and whose ranks it cannot ask.
     if watcher is None or comm not in watcher.family:
         yield
         return
@@ -102,6 +103,7 @@ class _WaitExtender:
         """Return the age of the last layer that this rank knows of; None beyond the timeout."""
         age = time.monotonic() - self._computed_at()
         unit_s = self._timeout_s / AGES_PER_TIMEOUT
+        # An older layer extends no wait, and before the first layer the age is infinite.
         return math.ceil(age / unit_s) * unit_s if age < self._timeout_s else None
 
     def _computed_at(self) -> float:
@@ -122,6 +124,7 @@ class _WaitExtender:
                 # A timeout counts from the wait's start, so add the time from there to the layer.
                 gain_s = self._computed_at() - (comm.waiting_since or math.inf)
                 is_extended = gain_s > MIN_GAIN * self._timeout_s
+                # Whole seconds, since a report prints the timeout.
                 self._limit(comm, self._timeout_s + (math.ceil(gain_s) if is_extended else 0))
 
     def _ask(self) -> None:

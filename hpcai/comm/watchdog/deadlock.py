@@ -35,7 +35,8 @@ def verdict(answers: Mapping[int, RankAnswer]) -> str:
     }
     if cycle := _cycle(answers, blocked):
         calls = [blocked[rank] for rank in cycle]
-        # The two ends of a long transfer wait for each other too, but will finish.
+        # The two ends of a long transfer wait for each other too, but will finish. The messages
+        # that make a group are short, so they excuse no cycle.
         has_message = any("peer" in call and call["text"] not in GROUP_MAKERS for call in calls)
         unless = ", unless a long message is still in transit" if has_message else ""
         claim = SUSPICION if any(c.get("is_suspected") for c in calls) else "This is a deadlock"
@@ -44,6 +45,7 @@ def verdict(answers: Mapping[int, RankAnswer]) -> str:
     # For whom a rank waits in another library is not known, so no cycle can show. A suspicion
     # needs every rank to wait: one that works, or is silent, could be the cause instead.
     foreign = [detail(answers[rank], "foreign") for rank in answers.keys() - blocked.keys()]
+    # If all ranks wait in hpcai, the missing cycle means that some wait can still end.
     if not foreign or not all(foreign):
         return ""
     if any(text.startswith(foreign_waits.MPI4PY) for text in foreign):

@@ -80,6 +80,7 @@ def attach(world: Any) -> None:
     state.world = world
     stacks.details["program"] = _flags
     # A detail of its own, since it reads a stack, which the question of each second must not.
+    # `_may_save` stays true throughout the exit, but after the last exit function nothing can save.
     stacks.details["may_save"] = lambda: not state.has_ended and _may_save()
     stacks.details["exit_code"] = lambda: state.exit_code
 
@@ -91,9 +92,10 @@ def is_reported(answer: RankAnswer, flag: str) -> bool:
 
 def _flags() -> list[str]:
     """Return the answer to the question that waiting ranks ask each second. It reads no stack."""
-    # A copy, since the main thread may set a flag meanwhile.
+    # A copy, since the main thread may set a flag meanwhile. `is True`, since `world` and
+    # `exit_code` are no flags.
     flags = [name for name, value in vars(state).copy().items() if value is True]
-    family = list(getattr(state.world, "family", ()))  # the job's end takes the world away
+    family = list(getattr(state.world, "family", ()))  # an elastic job has no world here
     guards = [comm.guard for comm in family if hasattr(comm, "guard")]  # one may be connecting
     if any(guard.inside == "leave" for guard in guards):
         flags.append("is_leaving")
@@ -114,6 +116,7 @@ def _may_save() -> bool:
     main = threading.main_thread().ident or 0
     if stacks.is_handling_exception(main):
         return True
+    # SIGINT too, since a program may save in its handler of Ctrl-C.
     handlers = map(signal.getsignal, (*signal_log.PREEMPTING, signal.SIGINT))
     handler_codes = [getattr(handler, "__code__", None) for handler in handlers]
     return any(frame.code in handler_codes for frame in stacks.of_thread(main))
@@ -140,6 +143,7 @@ def _watch() -> None:
     """Poll on a thread of its own, since the watchdog's thread must stay free to answer."""
     for turn in itertools.count():
         _restore_timeouts()
+        # A recovery (jobs/elastic.py) clears the world, since ranks then go on without ended ones.
         # Once this program has ended, jobs/rank_exit.py limits its waits.
         if watch.watch is not None and state.world is not None and not state.has_ended:
             _end_hopeless_waits(watch.watch, turn)
@@ -152,8 +156,8 @@ def _end_hopeless_waits(watcher: watch.Watch, turn: int) -> None:
         since = call.comm.waiting_since
         answers = watcher.ask(_ranks_to_ask(call, turn), only="program")
         ended = [rank for rank, answer in answers.items() if _is_hopeless(call, answer)]
-        # Asking takes time, so the wait may be another one by now. Shortening twice would lose the
-        # original timeout.
+        # Asking takes time, so the wait may be another one by now; `since` is 0 if it had ended
+        # even before. Shortening twice would lose the original timeout.
         if ended and since and call.comm.waiting_since == since and not _is_shortened(call.comm):
             _shortened[call.comm] = _ShortenedWait(since, call.comm.transport.timeout_s, ended[0])
             call.comm.limit_waits(ASK_AFTER_S)
@@ -175,6 +179,7 @@ def _long_waits(watcher: watch.Watch) -> list[stacks.ActiveCall]:
     """Return the calls of this process's threads that have waited longer than ASK_AFTER_S."""
     family = list(watcher.family)
     began_before = time.monotonic() - ASK_AFTER_S
+    # `waiting_since` is 0 in a communicator that does not wait.
     waiting = [comm for comm in family if 0 < comm.waiting_since < began_before]
     # The usual case, which must not pay for copying the stacks.
     if not waiting:
@@ -193,7 +198,8 @@ def _ranks_to_ask(call: stacks.ActiveCall, turn: int) -> set[int]:
     ranks = call.transport.ranks
     if call.peer is not None:
         return {ranks[call.peer]}
-    # The peer is unknown, and one rank's end does not rule out a message from another.
+    # The peer is unknown, and one rank's end does not rule out a message from another. Of two
+    # ranks, the peer can only be the other one.
     if _is_message(call) and len(ranks) > 2:
         return set()
     # The distance starts again at 1 before it would reach around the ring.

@@ -86,6 +86,7 @@ def seems_ended(answer: RankAnswer) -> bool:
     """
     if answer.snapshot is not None or answer.state:
         return answer.state in ENDED
+    # A rank without a port is never reached, however healthy it is.
     return not answer.reached and listens(answer)
 
 
@@ -184,10 +185,10 @@ def _hosts(answers: Iterable[RankAnswer]) -> set[str]:
 
 
 def _is_cut_off(answers: Mapping[int, RankAnswer]) -> bool:
-    """Return whether several hosts accepted no connection, and only one host did.
+    """Return whether several hosts accepted no connection, and only the reporter's own did.
 
     That many hosts fail at once is less likely than a fault of the reporter's own network. A single
-    unreached host may simply be down.
+    unreached host may simply be down, and a host is up if any of its ranks was reached.
     """
     reached = _hosts(answer for answer in answers.values() if answer.reached)
     # Any other state, such as "gone" or UNASKED, explains the silence without the network.
@@ -248,6 +249,8 @@ def _describe(answer: RankAnswer, short: bool) -> str:
     foreign = detail(answer, "foreign")
     if short and foreign:
         return f"waiting in {foreign}"
+    # If a call of a rank at work waits, that call is in the background, and the place where the
+    # program computes tells more.
     if short and snapshot["calls"] and not waits(answer):
         return f"alive, in {_name_call(snapshot['calls'][0])}"
     if short:
@@ -291,6 +294,7 @@ def _describe_silent(answer: RankAnswer) -> str:
     if state == "D":
         return "frozen in I/O: {subject} waits for a device (state D)"
     if answer.process is not None and not answer.process.port:
+        # SILENT_HOST is hpcai's own word, and no state of a process.
         known = f"; {{subject}} is in state {state}" if state not in ("", SILENT_HOST) else ""
         return f"silent: it could open no socket by which to answer{known}"
     if state == SILENT_HOST and answer.reached:

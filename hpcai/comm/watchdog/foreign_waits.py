@@ -84,7 +84,7 @@ def _callee(frame: stacks.Frame) -> list[str]:
     """Return the names by which the frame makes its call, such as ["self", "comm", "bcast"]."""
     done: list[Any] = [op for op in dis.get_instructions(frame.code) if op.offset <= frame.offset]
     # The loads that spell the callee begin at the same source position as the call, and those of
-    # the arguments do not.
+    # the arguments do not. Only strings count, since other constants are no names.
     call = done[-1].positions
     return [
         op.argval
@@ -112,6 +112,7 @@ def _is_of_mpi4py(names: list[str], frame: stacks.Frame) -> bool:
     for name in names[1:]:
         if type(owner) in (list, tuple) and owner:  # as in requests[0].wait()
             owner = owner[0]
+        # Not `isinstance`, which reads `__class__` and so could run a proxy's code on this thread.
         if issubclass(type(owner), kinds):
             return True
         owner = inspect.getattr_static(owner, name, None)  # runs none of the program's code

@@ -53,8 +53,10 @@ class ForeignWarnings:
             return  # a wait in hpcai has warnings of its own
         late = [rank for rank, answer in answers.items() if not detail(answer, "foreign")]
         is_any_at_work = any(is_at_work(answers[rank]) for rank in late)
+        # With mpi4py it is normal to wait for a rank at work, as workers do for a manager's orders.
+        # PyTorch's calls expect all members, so there a rank at work is late.
         if is_any_at_work and call.startswith(foreign_waits.MPI4PY):
-            return  # normal with mpi4py, as when workers wait for a manager's orders
+            return
         # The survey takes seconds, in which the call may have returned or another watch may have
         # warned.
         if foreign_waits.native_s() < waited_s or call in _warned:

@@ -116,6 +116,8 @@ class CallGuard:
 
     def admit(self, call_name: str) -> None:
         """As `check`, but with only four comparisons for the thread that made the last call."""
+        # Background or queued calls of any thread lead to `check`, which finds out whose they are.
+        # Testing that the two dicts are empty is cheaper than looking up this thread.
         if self.inside or outstanding or queued or threading.get_ident() != self.ident:
             self.check(call_name)
 
@@ -145,6 +147,8 @@ class CallGuard:
         # error's type.
         if self.closed or (is_known_to_all and not getattr(self.native, "interrupted", False)):
             return
+        # Only the first line, since a StallError holds a whole report. An error without a message
+        # would leave a bare colon.
         summary = f"{type(error).__name__}: {error}".splitlines()[0].removesuffix(": ")
         self.shut(
             f"after {summary}; that ended {self.inside or 'a call'} half-way, and ranks may no "
@@ -182,6 +186,7 @@ class CallGuard:
         finally:
             self._lender = None
             self.ident = 0 if self.owner in _callers else self.owner.ident
+            # The deputy may still be in a call, whose `leave` then opens the path.
             if not self.inside:
                 self._open_fast_path()
 
@@ -202,12 +207,15 @@ class CallGuard:
 
     def check(self, call_name: str) -> None:
         """Raise UsageError, with the reason, if this thread may not begin the call."""
-        # Queued calls were made first, so on every rank they must run before this one.
+        # Queued calls were made first, so on every rank they must run before this one. That holds
+        # for the owner's calls too, if another thread now calls in its place.
         if queued:
             background.wait_for_queued(
                 background.acting_for(threading.current_thread()), self.owner
             )
         caller_ident = background.acts_as.get(threading.get_ident())
+        # A thread with outstanding calls maps to 0, which must not match an `ident` of 0. During
+        # another call even the background thread is refused below.
         if caller_ident and caller_ident == self.ident and not self.inside:
             return  # the owner's background thread
         if self.closed:
@@ -251,6 +259,7 @@ class CallGuard:
             if thread is not last_caller:
                 # before the check, so that the other thread's next call is checked too
                 self._set_caller(thread)
+                # Calls that a Background runs for that thread do not show on that thread's stack.
                 if last_caller in outstanding or stacks.is_calling(last_caller):
                     self._set_caller(last_caller)
                     raise UsageError(
@@ -279,6 +288,7 @@ class CallGuard:
     def follow_caller(self) -> None:
         """Let the owner call without checks, unless another thread made the last call for it."""
         self.ident = 0 if self.owner in _callers else self.owner.ident
+        # A running call keeps the number that the ranks compare, and its fast path stays shut.
         if not self.inside:
             self.thread = 0  # `_become_caller` sets it at each call of another thread
             self._open_fast_path()
@@ -307,6 +317,7 @@ class CallGuard:
             return
         # A call on the fast path does not set `inside`, so only the stack shows it.
         is_calling = stacks.current(stacks.of_thread(self.ident), []) is not None
+        # The owner's background and queued calls count too, or `leave` could overtake them.
         if not is_calling and self.owner not in outstanding and self.owner not in queued:
             self.hand_over()
 
@@ -369,7 +380,8 @@ def _thread_number(thread: threading.Thread, ranks_are_threads: bool) -> int:
         for other in namesakes:
             other.join(ENDING_S)
         alive_count = sum(other.is_alive() for other in namesakes)
-        # The name's hash, with the count in the low 6 bits.
+        # The name's hash, with the count in the low 6 bits. The 1 keeps it from 0, the owner's
+        # number.
         _numbers[thread] = 1 + 64 * zlib.crc32(base_name.encode()) + min(63, alive_count)
     return _numbers[thread]
 
@@ -384,6 +396,7 @@ def exclusive(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[
     @functools.wraps(method)
     def guarded_method(self: Any, /, *arguments: P.args, **named: P.kwargs) -> T:
         """Call the method inside the guard, and tell the guard of any error."""
+        # `guarded` passes on no keywords. Calls without any do not pay for a partial.
         call = functools.partial(method, **named) if named else method
         return self.dispatch.guarded(call_name, call, self, *arguments)
 

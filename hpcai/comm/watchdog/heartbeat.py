@@ -189,10 +189,12 @@ class SlowWork(Generic[T]):
 
         def work() -> None:
             if gpu:  # a new thread starts on GPU 0
+                # A broken GPU must not end the thread before `_execute` can set `_done`.
                 with contextlib.suppress(RuntimeError):
                     sys.modules["cupy"].cuda.Device(gpu).use()
             self._execute()
 
+        # A daemon, since work that hangs in a read must not keep the process alive.
         self._worker = threading.Thread(target=work, daemon=True, name="hpcai slow work")
         self._worker.start()
         try:
@@ -224,6 +226,7 @@ class SlowWork(Generic[T]):
             # So that the guard takes the heartbeat's calls for those of the working thread.
             background.deputies[heartbeat] = background.acting_for(self._worker)
             heartbeat.start()
+            # Only after a successful start, since `run_here` joins this thread.
             self._heartbeat = heartbeat
 
     def _execute(self) -> None:
@@ -233,7 +236,9 @@ class SlowWork(Generic[T]):
             _workers.add(ident)
             self._value = self._work()
         except (Exception, progress.WorkCanceled) as error:
-            if not self._is_canceled:  # a library may have wrapped WorkCanceled
+            # Canceled work has no error of its own, which could hide the rank that has failed. The
+            # type does not tell, since a library may have wrapped WorkCanceled.
+            if not self._is_canceled:
                 self._error = error
         except BaseException as error:  # Ctrl-C or sys.exit, which counts even in canceled work
             self._error = error
@@ -262,6 +267,7 @@ class SlowWork(Generic[T]):
 
     def _beat(self) -> None:
         """Run the heartbeat. If it fails, cancel the work, and raise unless that ends in time."""
+        # A meeting's MPI calls may advance a message of GPU arrays.
         streams.use_latest_gpu()
         try:
             self._meet_until_done()
@@ -296,6 +302,7 @@ class SlowWork(Generic[T]):
                 self._cancel()
             if self._activity and self._ranks.rank == 0:
                 self._lines.update(self._describe(status))
+            # A rank that is done goes on at once, and waits for the others in the next vote.
             self._done.wait(self._interval_s)
 
     def _status(self) -> _WorkStatus:

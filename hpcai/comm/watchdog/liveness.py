@@ -36,8 +36,10 @@ def waiting_for(name: str, comm: Any) -> Iterator[None]:
         if name:
             at_end.enter_context(progress.waiting_for(name))
         # In an elastic job the timeout must stay, since it starts the recovery. Without a watchdog
-        # it stays too, or a frozen rank would hang the job forever.
+        # it stays too, or a frozen rank would hang the job forever. A single rank has no next rank
+        # to watch.
         needs_watching = name and comm.size > 1 and not timeouts.policy.is_rank_failure
+        # The watchdog can ask only the ranks of its own family of communicators.
         if needs_watching and watcher and comm in watcher.family:
             finished = threading.Event()
             arguments = (watcher, comm, name, comm.transport.timeout_s, finished)
@@ -67,9 +69,11 @@ def _watch_next_rank(
         # The next rank is well. If another rank is not, that rank's predecessor reports it.
         if not findings.is_silent(answers[rank]):
             continue
-        # If the whole job was suspended, the next rank may resume a moment after this one.
+        # If the whole job was suspended, the next rank may resume a moment after this one. The wait
+        # then ends, and the answer is out of date.
         if finished.wait(watch.RECHECK_S) or not _is_overdue(comm, timeout_s):
             continue
+        # An unknown state counts as dead, or a host that is down would hang the job forever.
         if answers[rank].state not in ALIVE:
             headline = f"rank {watcher.rank} waited {timeout_s:g} s for rank {rank} during {name}"
             raise StallError("\n".join([headline, *findings.report(answers, [rank], timeout_s)]))

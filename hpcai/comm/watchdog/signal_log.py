@@ -93,6 +93,7 @@ def wait_for_lines(limit_s: float = SKEW_S + watch.REPORT_S) -> None:
     """
     for unwritten in _unwritten.copy():
         if unwritten.acquire(timeout=limit_s):
+            # Another thread, or a signal handler, may be waiting for the same line.
             unwritten.release()
 
 

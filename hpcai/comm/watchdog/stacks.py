@@ -168,6 +168,8 @@ def copy_stacks(only: int | None = None, inspected: CodeType | None = None) -> d
                 # Before Python 3.13 each read overwrites the values of the last read. Freeing one
                 # of them there could run a finalizer, with the same effect as a garbage collection.
                 live = _without_gc(partial(getattr, frame, "f_locals"))
+                # The copy leaves out the previous copy, or each read would lengthen a chain of
+                # them.
                 variables = live[_PINNED] = {**live, _PINNED: None}
             module = str(frame.f_globals.get("__name__"))
             copy = Frame(code, frame.f_lineno, frame.f_lasti, module, id(frame), variables)
@@ -367,7 +369,8 @@ def _describe_call(frame: Frame, inner: Any) -> str:
     root = values.get("root", 0)
     op_name = op if isinstance(op, str) else ""
     text = checks.describe(kind, array, op_name, root if checks.is_integer(root) else 0, comm.calls)
-    # A collective may run in parts, such as on a node, and then waits for only some ranks.
+    # A collective may run in parts, such as on a node, and then waits for only some ranks. But in a
+    # split the inner communicator is the new one, and no part of the call.
     if inner is not comm and kind not in ("split", "split_by_node"):
         text += f", now among {rank_ranges(inner.transport.ranks)} of them"
     return text
@@ -475,7 +478,8 @@ def _present_state(family: list[Any]) -> dict[str, Any]:
 def settled_s(timeout_s: float) -> float:
     """Return how long a wait must have lasted to count in a deadlock: ranks answer one by one."""
     # The fractions lie below the tenth of the timeout at which the warning comes, so that the
-    # warning can already name a deadlock.
+    # warning can already name a deadlock. The 5 s do the same for a long timeout, whose warning
+    # comes at timeouts.WARNING_S.
     of_job_s = float(environment.value_of("TIMEOUT_S") or math.inf)  # which warnings follow
     return min(5.0, timeout_s / 20, of_job_s / 20)
 
@@ -496,8 +500,10 @@ def _blocking_call(calls: dict[int, dict[str, Any]]) -> dict[str, Any] | None:
             (call,) = calls.values()
             outside = (each for each in frames if not each.module.startswith(("hpcai.", "torch.")))
             call["place"] = location(next(outside, None)) or call["place"]
-            # DDP waits in C++, where hpcai cannot see for what. A wait with a time limit will end.
+            # Certain only in a `Condition.wait` without a timeout. A wait with one will end. DDP
+            # waits in C++, where hpcai cannot see for what; the default of 0 stands for that case.
             call["is_suspected"] = stack[0].variables.get("timeout", 0) is not None
+    # Without a path, other ranks cannot tell in which communicator the call waits.
     if call is None or call["path"] is None or call["waited_s"] < settled_s(call["timeout_s"]):
         return None
     # Another thread may yet make the call that ranks wait for. Most daemons only serve a library,
@@ -507,6 +513,7 @@ def _blocking_call(calls: dict[int, dict[str, Any]]) -> dict[str, Any] | None:
         if thread is not main and (isinstance(thread, threading.Timer) or not is_blocked(thread)):
             if not thread.daemon or thread.name == "hpcai callbacks":
                 return None
+            # hpcai's other threads only carry out what the program has already started.
             if not thread.name.startswith("hpcai"):
                 call["is_suspected"] = True
     return call

@@ -70,7 +70,9 @@ class StepWarnings:
         late = silent or _behind(answers)
         if step is None and not late:
             return  # all ranks are at work between two collectives
-        if waiting and not late:  # as in DDP's hook, before its first collective
+        # Positions are equal if ranks wait in hpcai before their next collective of PyTorch, as in
+        # DDP's hook. Then the ranks that do not wait are the late ones.
+        if waiting and not late:
             late = sorted(answers.keys() - waiting)
 
         headline = f"step {step} has lasted {still_s:.0f} s"

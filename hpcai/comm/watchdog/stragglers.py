@@ -73,6 +73,7 @@ def count_message_wait(transport: Any, seconds: float) -> None:
     A collective's messages are transfers, which all ranks share, and so show no rank's lateness.
     """
     waits = _message_waits.get(transport)
+    # A transport has no entry unless a timer reads it, and its communicator may have been freed.
     if waits and (comm := waits.comm()) and not comm.guard.inside:
         waits.seconds += seconds
 
@@ -169,6 +170,7 @@ class WaitTimer:
         own = RankTimes(self.waited_s, self.spent_s, self.moments, socket.gethostname())
         # Only rank 0 gets the list, so the other ranks return below.
         by_rank = (self.comm.gather_object(own) or [])[: self.comm.size - self.servers]
+        # A rank that has timed no step has no waits either, and would be named.
         if len(by_rank) < 2 or not all(times.spent_s for times in by_rank):
             return
         spent_s = max(times.spent_s for times in by_rank)
@@ -199,6 +201,7 @@ class ExitComparison:
         # the maximum. So no rank gathers a value of every rank.
         wait_then_rank = round(1e3 * timer.waited_s) * self._size + self._rank
         return (
+            # The sum is made in place, and `report` needs this rank's own moments.
             timer.moments.copy(),
             np.array([wait_then_rank, timer.spent_s, -timer.spent_s], np.float64),
         )
@@ -231,6 +234,7 @@ def _is_significant(late: Any, others: Any, spent_s: float, steps: int) -> bool:
     costs = others[0] - late[0]
     deviations = np.sqrt(others[1] + late[1])  # an upper bound, so it errs toward naming nobody
     matters = costs[0] >= max(MIN_SHOWN_FRACTION * spent_s, MIN_COST_PER_STEP_S * steps)
+    # Seconds or shares, either is enough (see MIN_DEVIATIONS).
     return bool(matters and np.any(costs >= MIN_DEVIATIONS * deviations))
 
 
@@ -274,6 +278,7 @@ def row(summary: dict[str, Any]) -> list[tuple[str, str]]:
 def announce(waiting: dict[str, Any], quiet: bool = False) -> None:
     """Log the straggler of a `WaitTimer.summary`. If `quiet`, only with HPCAI_LOG=info."""
     if quiet or waiting["cost_s"] < NOTICE_S:
+        # By default only rank 0 logs, but at the exit the straggler names itself.
         log.info(_describe(waiting), speaks=True)
         return
     advice = "Check that host for other processes, and that rank for extra work"

@@ -78,6 +78,7 @@ def is_done(work: Pollable) -> bool:
     Raises: CUDARuntimeError if the GPU has failed.
     """
     handle = getattr(work, "ptr", None)
+    # An object without cupy's handle, such as the event of another process, queries by itself.
     if handle is None:
         return work.done
     cuda = sys.modules["cupy"].cuda
@@ -94,6 +95,7 @@ def synchronize(work: Pollable, transport: Transport, activity: str, limit_s: fl
     Raises: StallError after `limit_s`, by default the transport's timeout; CUDARuntimeError at once
         if the GPU has failed.
     """
+    # Short waits end here, and pay for neither a clock nor a sleep.
     for _ in range(POLLS):
         if is_done(work):
             return
@@ -108,6 +110,7 @@ def synchronize(work: Pollable, transport: Transport, activity: str, limit_s: fl
 
 def _move_messages(transport: Transport) -> None:
     """Advance pending messages. Without any, a poll makes no MPI call."""
+    # `in_flight` is None if the transport's messages advance by themselves.
     if transport.in_flight is not None and transport.in_flight[0]:
         transport.progress()
 
@@ -119,6 +122,7 @@ def gpu_stalled(
 
     Without a limit of its own it asks all ranks for the cause, which takes some seconds.
     """
+    # A limit of its own is that of a short trial (gpu/peers.py), which no report must delay.
     causes = [] if limit_s else timeouts.causes_of_gpu_stall(transport)
     return StallError(
         f"the GPU of rank {transport.ranks[transport.rank]} did not end {activity} within "
@@ -144,10 +148,12 @@ def mark(arguments: Sequence[Any] = ()) -> Mark | None:
     """
     # A program that has not imported cupy has no GPU arrays, and must not pay for the import.
     xp = sys.modules.get("cupy")
+    # cupy may be imported on a node without a GPU, where making an event would raise.
     if xp is None or not xp.cuda.is_available():
         return None
     gpus = (x.device for x in arguments if namespace(x) is xp)
     with next(gpus, xp.cuda.Device()) as gpu:
+        # An event without a timestamp is faster to record and to wait for.
         event = xp.cuda.Event(disable_timing=True)
         event.record()
         return Mark(gpu, event, chosen_streams())
@@ -287,6 +293,7 @@ class LastUse:
         self._cuda = sys.modules["cupy"].cuda
         self._kept = kept
         self._first_stream = self._cuda.get_current_stream().ptr
+        # It only orders streams, and is faster without a timestamp.
         self.event = self._cuda.Event(disable_timing=True)
 
     def __enter__(self) -> None:
@@ -298,6 +305,7 @@ class LastUse:
         # On the allocating stream, the stream's order already protects the memory.
         if self._kept is not None and stream.ptr != self._first_stream:
             keep_after(self, self.event, self._kept)
+            # Once is enough, since later uses record the same event again.
             self._kept = None
 
 
@@ -415,6 +423,7 @@ class WatchedWork:
         is_counted = self._counters.finished == started % 256
         # Until the work is queued, the event is still that of earlier work.
         has_finished = self._is_queued and (is_counted or self._poll())
+        # Also for finished work, since a library may end its kernels because they have failed.
         self.check()
         if has_finished:
             self._finished = started

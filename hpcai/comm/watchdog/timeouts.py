@@ -271,6 +271,7 @@ def _report(
         waited = _describe_wait(transport, "", call)
         return f"{waited}; a lower rank has timed out too, and reports the cause"
     answers = watcher.ask_twice(range(watcher.size))
+    # A rank that has taken over has already waited for the lower ranks' report.
     if is_reporter and any(findings.seems_ended(answers[rank]) for rank in range(watcher.rank)):
         time.sleep(PATIENCE_S)  # that rank may have reported, and the job may be about to end
     if call.peer is not None:
@@ -302,6 +303,8 @@ def causes_of_gpu_stall(transport: Any) -> list[str]:
     calls.
     """
     watcher = watch.of(transport)
+    # In an elastic job no lower rank's report ends the job, and waiting for one would only delay
+    # the error.
     if watcher is None or policy.is_rank_failure:
         return []
     for _ in range(ELECTIONS):
@@ -384,8 +387,10 @@ def start_watchdog(world: Any) -> None:
     try:
         watcher = watch.start(world)
     except RankFailed:
+        # The next collective raises the failure again, where the caller can recover from it. For
+        # a dead rank it does so by itself. But if timeouts count as failures, a rank may only have
+        # been slow, and then only the revocation makes that collective fail.
         if policy.is_rank_failure:
-            # if a rank was only slow, the next collective would not fail without this
             world.transport.revoke()
         return
     watcher.look = _Warnings(watcher).look
@@ -451,10 +456,13 @@ class _Warnings:
             call_id = (comm.path, comm.calls)
             if not since:
                 continue
+            # Without a world, as in a guest or an elastic job, that thread would have nothing to
+            # end.
             if ended_peers.state.world is not None:
                 ended_peers.start_watching()
+            # Only guests announce their end (`Watch.tell_end`); a job's ranks have ended_peers.py.
             if self.watcher in watch.guests and self.watcher.waits_for_ended(comm):
-                # Time out within a second, since that rank will never come.
+                # Time out within a second, or sooner if due, since that rank will never come.
                 comm.limit_waits(min(comm.transport.timeout_s, int(time.monotonic() - since) + 1))
                 continue
             is_long = comm.transport.timeout_s < ENDLESS_S and time.monotonic() - since > limit_s
@@ -469,6 +477,7 @@ class _Warnings:
         if (call := self._call(comm)) is None:
             return
         late = _missing_in_memory(comm)
+        # A message waits for its peer alone. Shared memory only shows who has reached a collective.
         if call.peer is not None:
             late = [comm.transport.ranks[call.peer]]
         elif _lower_rank_arrived(self.watcher, comm, late):
@@ -498,9 +507,13 @@ class _Warnings:
         call = self._call(comm)
         if not late or not since or call is None:
             return  # the late ranks have arrived
+        # Ranks that have just finished a layer are not stalled, as in a long stage of a pipeline. A
+        # layer from before this wait must not count, hence only half of the warning's delay.
         if all(computing.age_s(shown[rank]) < warning_s() / 2 for rank in late):
-            return  # the late ranks compute layers, as a long pipeline stage does
+            return
+        # From all known processes, since the few ranks that are shown may share one host of many.
         by_host = len({process.host for process in self.watcher.processes.values()}) > 1
+        # Only the first groups, since the warning is one line.
         groups = findings.causes_first(shown, late, short=True)[: checks.MAX_NAMED_RANKS]
         details = "; ".join(
             f"{findings.name(shown, ranks, by_host)}: {text}" for text, ranks in groups

@@ -235,6 +235,7 @@ class Watch:
 
         It has its own thread, since the watchdog's must keep answering meanwhile.
         """
+        # The asking rank may have given up, and an uncaught error on this thread would end the job.
         with peer, self._relays, contextlib.suppress(Exception):
             peer.settimeout(request["limit_s"])
             peer.sendall(json.dumps(self._answer_for_node(request)).encode())
@@ -279,6 +280,7 @@ class Watch:
         still in.
         """
         ended = [calls for rank, calls in list(self.left.items()) if rank in comm.transport.ranks]
+        # A communicator that the ended rank had already freed has no count, and so proves nothing.
         return any(calls.get(comm.path, comm.calls) < comm.calls for calls in ended)
 
     def ask(
@@ -306,6 +308,8 @@ class Watch:
             answers.update(dict.fromkeys(members, RankAnswer(None, False, UNASKED, contact)))
             questions.append(partial(self._ask_node, node, members, limit_s, only))
         # Concurrent questions need a socket each, and the rank may be near its limit of open files.
+        # Making room lists all open files, which a single, often repeated question does not pay
+        # for.
         if len(questions) > 1:
             descriptors.make_room(2 * min(ASKERS, len(questions)))
         for found in askers.run(questions, ASKERS, SURVEY_S):
@@ -322,7 +326,8 @@ class Watch:
             [rank for rank, answer in answers.items() if _may_answer(answer)], AGAIN_S
         )
         for rank, answer in second_answers.items():
-            # The second round may know less, as when it ran out of time.
+            # The second round may know less, as when it ran out of time. But even a silent host
+            # tells more than a first round that never asked.
             says_more = answer.state not in (UNASKED, SILENT_HOST) or answers[rank].state == UNASKED
             if answer.snapshot or says_more:
                 answers[rank] = answer
@@ -364,6 +369,7 @@ class Watch:
         # Dialing a stopped process would only cost a timeout.
         if state in (*STOPPED, "Z", "gone"):
             return RankAnswer(None, False, state, process)
+        # Its port may be closed by now, and the report would call the rank dead.
         if rank in self.left:
             return RankAnswer(None, False, LEFT, process)
         # A third of the limit is left for the reply from the last address that is tried.
@@ -379,6 +385,7 @@ class Watch:
                     return RankAnswer(None, False, UNASKED, process)
                 continue
             with connection:
+                # A third each for the handshake of TLS, the challenge and the reply.
                 connection.settimeout(limit_s / 3)
                 try:
                     reply = self._converse(connection, limit_s, relayed, only)
