@@ -78,6 +78,7 @@ def of_loop(caller: FrameType, entered: CallStack) -> LoopSite:
         values += map(variables_of(frame).get, names)
         if with_line:
             break
+    # Exactly `int`: counters are stored as JSON, which takes no numpy integer, and form ranges.
     outer = [value for value in values if type(value) is int]
     labels = [str(value) for value in values if isinstance(value, str | np.integer)]
     # "./" gives a bare `Path` the slash by which a record tells paths from words.
@@ -96,7 +97,9 @@ def variables_of(frame: FrameType) -> dict[str, Any]:
     """
     snapshot = frame.f_locals
     variables = dict(snapshot)
-    # Before Python 3.13 a function keeps this dict. A fourth reference is the program's `locals()`.
+    # Before Python 3.13 a function keeps this dict. A module's frame is not CO_OPTIMIZED, and its
+    # dict holds the real variables, which must not be cleared. The frame, `snapshot` and
+    # `getrefcount` make three references; a fourth is the program's `locals()`.
     is_kept = type(snapshot) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED
     if is_kept and sys.getrefcount(snapshot) <= 3:
         snapshot.clear()
@@ -119,7 +122,8 @@ def _for_variables(code: CodeType, first_line: int, offset: int, line: int) -> l
         if head.opname != "FOR_ITER" or _line_of(head) < first_line:
             continue
         body = range(head.offset, head.argval)
-        # From Python 3.12 on, the body's handlers of exceptions lie behind the function's end.
+        # From Python 3.12 on, the body's handlers of exceptions lie behind the function's end, so
+        # only its line shows that a call in a handler lies within the loop.
         last_line = max(_line_of(one) for one in instructions if one.offset in body)
         if offset in body or (offset > body.stop and _line_of(head) < line < last_line):
             # From Python 3.13 on, one instruction may name two variables, as "epoch, other".

@@ -58,11 +58,15 @@ class CountedLoops:
 
         The loop takes the saved record's place in the history, and records are keys by identity.
         """
+        # After an edit of the counters, the ranges would name the wrong iterations. Dropping them
+        # loses none: `next_by_order` has given each merged iteration a record of its own, unless
+        # its total identifies it.
         if saved.outer == loop.outer and saved in self:
             self._ranges[loop] = self._ranges.pop(saved)
 
     def covers(self, record: LoopRecord, loop: LoopRecord) -> bool:
         """Return whether a loop has the counters of an iteration that was merged into a record."""
+        # After an edit has added or removed a counter, `next_by_order` counts instead.
         if record not in self or len(record.outer) != len(loop.outer):
             return False
         pairs = zip(loop.outer, self._values(record), strict=True)
@@ -83,6 +87,7 @@ class CountedLoops:
             return has_other_counters and record in self and record.end is not None
 
         here = (record for record in ahead if record.place == loop.place)
+        # Only the leading ones: any other record before them is due first.
         merged = list(itertools.takewhile(is_counted, here))
         if any(len(self._ranges[record]) > 1 for record in merged):
             raise CheckpointError(
@@ -117,13 +122,14 @@ class CountedLoops:
         sequence = [iteration[0].outer[counter] for iteration in iterations[1:]]
         steps = {later - earlier for earlier, later in itertools.pairwise(sequence)}
         step = values.start - before[0].outer[counter]
-        # A range can only hold values at a constant step.
+        # A range can only hold values at a constant step. A single value fits any step.
         if steps != {step} or (len(values) > 1 and values.step != step):
             return []
         # One record can stand for another only if a resume would treat the two alike.
         shapes = [self._shape(iteration, counter) for iteration in (before, oldest, following)]
         if shapes.count(shapes[0]) < len(shapes):
             return []
+        # From `before` on, since a loop's need shows only beside the loop that precedes it.
         if not _needed_for_data(records[records.index(before[0]) :]).isdisjoint(oldest):
             return []
         for record in following:
@@ -141,6 +147,7 @@ class CountedLoops:
 
     def _shape(self, iteration: list[LoopRecord], counter: int) -> Counter[Hashable]:
         """Return what a resume compares of an iteration's loops, apart from this counter."""
+        # Unordered, since a program may visit its files in another order in each epoch.
         shape: Counter[Hashable] = Counter()
         for record in iteration:
             others = self._values(record)
@@ -157,6 +164,7 @@ def _latest_iterations(
     Returns none unless the loop begins a new iteration of that counter, since the latest iteration
     is incomplete until then.
     """
+    # Records from before an edit may have other counters, which this index does not fit.
     here = (
         record
         for record in reversed(records)
@@ -179,7 +187,8 @@ def _needed_for_data(records: Iterable[LoopRecord]) -> set[LoopRecord]:
     loops = [record for record in records if record.kind == "batches"]
     # A resume reads these batches again, perhaps from an iterator that later loops share.
     needed = {loop for loop in loops if loop.data and _is_replayed(loop.data)}
-    # Of consecutive loops over one loader only the last has `data`. The first seeds their shuffles.
+    # Of consecutive loops over one loader only the last has `data`. The first seeds their shuffles,
+    # and counts its epochs on from the loop before it.
     for previous, loop in itertools.pairwise(loops):
         if previous.data is not None and loop.data is None:
             needed |= {previous, loop}

@@ -65,8 +65,8 @@ class EpochItems:
 
 def items_of(epochs: Any) -> Sequence[Any]:
     """Return what `Run.epochs` yields for its argument. Raises: UsageError."""
-    # A set's order may change between starts. A dict's views are Sets too, but have a fixed order;
-    # they are known by `mapping`.
+    # A string would make an epoch of each character, and a set's order may change between starts. A
+    # dict's views are Sets too, but have a fixed order; they are known by `mapping`.
     if isinstance(epochs, (str, bytes, Set)) and not hasattr(epochs, "mapping"):
         raise UsageError(
             f"epochs expected a number or items in a fixed order, got {short_repr(epochs)}; give a "
@@ -76,8 +76,10 @@ def items_of(epochs: Any) -> Sequence[Any]:
     if not isinstance(epochs, Iterable) or getattr(epochs, "ndim", 1) == 0:
         require(epochs=(epochs, integer()))
         return range(epochs)
-    # A list, since a resume indexes the items and compares those that were begun.
+    # A list, since a resume indexes the items and compares those that were begun. A range can be
+    # indexed as it is, and takes no memory, so it needs no limit.
     items = epochs if isinstance(epochs, range) else [*itertools.islice(epochs, MAX_ITEMS + 1)]
+    # An empty list, as from a pattern that matches no file, would end the run without training.
     if not items or (isinstance(items, list) and len(items) > MAX_ITEMS):
         got = "more" if items else "none"
         raise UsageError(f"epochs expected 1 to {MAX_ITEMS:,} items, got {got}; check the list")
@@ -86,7 +88,8 @@ def items_of(epochs: Any) -> Sequence[Any]:
 
 def new_record(items: Sequence[Any], name: str | None) -> LoopRecord:
     """Return the record of a loop that has made no epoch."""
-    # The key "done" also makes `LoopRecord.kind` say "epochs".
+    # The key "done" also makes `LoopRecord.kind` say "epochs". `has_batches` is True, since this
+    # loop too has a position that a resume must not lose.
     data = {"done": 0, "items": "", "loops": [], "feeds": {}, "names": [], "has_loops": False}
     return LoopRecord(True, None, len(items), name, data=data)
 
@@ -125,7 +128,8 @@ class EpochLoop:
         self.tracked_in_epoch: set[str] = set()
         self.tracked_before_loop: set[str] = set()
         self._digest: str = data["items"]  # of the items that were begun
-        self._marks: list[str] = data.get("marks", "").split()  # see MAX_MARKS
+        # See MAX_MARKS. New records and older checkpoints have none.
+        self._marks: list[str] = data.get("marks", "").split()
 
     def require_same_items(self) -> None:
         """Raise CheckpointError unless the items begin with those that the checkpoint has begun.
@@ -140,7 +144,9 @@ class EpochLoop:
         changed = ""
         for index, item in enumerate(self.items[:begun]):
             digest = self._digest_with(digest, item)
+            # The digests are chained, so all after the first changed item differ too.
             if not changed and index < len(self._marks) and digest[:4] != self._marks[index]:
+                # `short_repr` could cut out the part of a path that differs.
                 name = item if isinstance(item, (str, os.PathLike)) else short_repr(item)
                 changed = f", which first differ at index {index:,}, {name}"
         if digest != self._digest:
@@ -157,7 +163,8 @@ class EpochLoop:
         # The checkpoint's digest already includes an epoch that it has begun.
         if not self.ahead:
             self._digest = self._digest_with(self._digest, item)
-            # A mark's position must be the item's index, also if the checkpoint had no marks.
+            # A mark's position must be the item's index, also if the checkpoint had no marks. A
+            # range gets none: the error shows its bounds, which say what has changed.
             if isinstance(self.items, list) and len(self._marks) == self.done < MAX_MARKS:
                 self._marks.append(self._digest[:4])
         return item
@@ -167,6 +174,7 @@ class EpochLoop:
 
         Raises: CheckpointError if the loop does not fit that record.
         """
+        # A passed record joins `loops`, so that later loops keep the numbers that `feeds` goes by.
         while loop.name and loop.name in [later.name for later in self.ahead[1:]]:
             self.loops.append(self.ahead.pop(0))  # the program has left out a finished loop
         loop.number = len(self.loops)
@@ -238,6 +246,7 @@ def label(item: Any, first: Any, members_of: Callable[[Any], Iterable[Any] | Non
         # Padded, so that an item with more members than the first loses none of them.
         firsts = itertools.chain(members_of(first) or (), itertools.repeat(None))
         return [label(*pair, members_of) for pair in zip(members, firsts, strict=False)]
+    # The bytes of an array of objects are addresses, which differ in each start.
     if arrays.library_of(cls) and item.dtype != object:
         with contextlib.suppress(TypeError, RuntimeError, ValueError):  # such as a sparse tensor
             return checksum(arrays.as_bytes(arrays.host(item)))

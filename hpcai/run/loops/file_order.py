@@ -54,12 +54,15 @@ class FileOrder:
         for key in keys:
             if pair := self._displaced.get((_pass_of(loop), key)):
                 raise _shifted(*pair)
-        if not keys or not ahead or not _is_beside(ahead[-1], loop):  # a finished pass may shift
+        # Only the pass of the checkpoint's own loop, the last record, can go wrong: a finished pass
+        # is skipped whatever its files are.
+        if not keys or not ahead or not _is_beside(ahead[-1], loop):
             return
         # The history drops records from the front, so the difference is what this loop has passed.
         passed = ahead[: len(ahead) - len(self._history.ahead)]
         if not keys & self._known:
             self._note_unknown(loop, saved, [one for one in passed if _is_beside(one, loop)])
+        # A known file has taken another file's record, as it does when that file was removed.
         elif saved is not None and _is_beside(saved, loop) and self._was_removed(saved, loop):
             raise _shifted(saved, loop)
 
@@ -72,7 +75,7 @@ class FileOrder:
             if loop.has_batches:
                 self._warn(NEW_FILE_WARNING.format(_file_of(skipped)))
             # `steps` counts the whole run's steps, so a file inserted here has moved all later
-            # totals.
+            # totals. The equal number shows that the new file stands where this one stood.
             elif skipped.number == saved.number and loop.total != saved.total:
                 raise _shifted(saved, skipped)
         self._skipped.clear()
@@ -85,7 +88,8 @@ class FileOrder:
         # The file has taken no record. `_accept` reports it if a finished file follows.
         if not passed:
             self._skipped.append(loop)
-        # Refuse now if the file would go on at another one's position.
+        # Refuse now if the file would go on at another one's position, since that step would be
+        # saved. Without lasting paths and the old file, it may just be that file made anew.
         is_next = saved in passed and not self._history.is_catching_up
         if saved and is_next and has_same_paths and self._is_still_there(saved, loop):
             raise _shifted(saved, loop)
@@ -100,11 +104,13 @@ class FileOrder:
 
     def _is_still_there(self, saved: LoopRecord, loop: LoopRecord) -> bool:
         """Return whether the loop's file cannot be the record's, made anew."""
-        # A path in a moved folder, or with a temporary name, may be a new copy of the old file.
+        # A path in a moved folder, or with a temporary name, may be a new copy of the old file. One
+        # new part is just the file's own name; a second means that the folder differs too.
         new_parts = set(_file_of(loop).split("/")) - set(_file_of(saved).split("/"))
         if len(new_parts) > 1 or any(map(TEMPORARY_NAME.fullmatch, new_parts)):
             return False
         then = {path: self._saved_contents.get(path) for path in saved.paths}
+        # Without a saved digest, a file that is gone would equal the checkpoint's empty one.
         return any(then.values()) and self._contents_of(saved.paths) == then
 
     def _was_removed(self, saved: LoopRecord, loop: LoopRecord) -> bool:
@@ -114,6 +120,7 @@ class FileOrder:
         """
         ahead = self._history.ahead
         is_early = any(one.labels == loop.labels and _is_beside(one, loop) for one in ahead)
+        # A path that had no content then, such as a URL, only seems to be gone.
         had_content = any(map(self._saved_contents.get, saved.paths))
         return is_early and had_content and not any(self._contents_of(saved.paths).values())
 

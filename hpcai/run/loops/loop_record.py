@@ -53,6 +53,7 @@ class LoopRecord:
     @property
     def kind(self) -> str:
         """The method of Run that makes the loop; "steps" also for `repeat`."""
+        # Not a field, since older releases refuse a record with unknown fields.
         if self.data and "done" in self.data:
             return "epochs"
         return "batches" if self.has_batches else "steps"
@@ -103,4 +104,5 @@ class LoopRecord:
 
     def has_ended(self, step: int) -> bool:
         """Return whether the loop makes no more steps once the run has made `step` of them."""
+        # `+ 1`: a total equal to `step` is not behind, but it is reached.
         return self.end is not None or self.is_behind(step + 1)

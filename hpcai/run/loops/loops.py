@@ -105,6 +105,7 @@ class LoopHistory:
         self.counted.resume(self.ahead, about.get("merged_loops", []))
         self._saved_places = {loop.place for loop in self.ahead}
         self._saved_contents = contents
+        # A copy, since this start overwrites the digests, and `_by_path` compares old with new.
         self.contents = dict(contents)
         self._step = step
         self._is_branch = is_branch
@@ -131,10 +132,14 @@ class LoopHistory:
             self.is_catching_up = loop.is_behind(self._step)
         elif loop.name in self._skipped_names and not loop.outer and loop.name not in self.called:
             # A new loop has moved the resume past this finished one, which would be trained again.
+            # Under a counter, or after an earlier call, the name just recurs in a new round, as
+            # "validate" does in a program that has left out its finished epochs.
             raise misfit(self._skipped_names[loop.name], loop)
         is_first_call = loop.place not in self.called
         # Rounds that look alike can only be counted, which fails if the program skips some itself.
-        # The first start warns too, while the program can still be changed.
+        # The first start warns too, while the program can still be changed, unless it saves nothing
+        # to resume. `has_twin` warns a resume at a statement's first call, which may be its only
+        # one; `_rounds` covers the later calls.
         has_twin = is_first_call and saved and saved.round in (other.round for other in self.ahead)
         if self._is_saved and (has_twin or loop.round in self._rounds):
             self._warn(ALIKE_ROUNDS_WARNING)
@@ -143,11 +148,14 @@ class LoopHistory:
         self.called.add(loop.place)
         if saved is not None:
             self.counted.replace(saved, loop)
+            # With records still ahead, later loops have trained on from this one's end, so new
+            # limits must not reopen it.
             loop.continue_from(saved, keeps_end=self.is_catching_up)
         elif self.is_catching_up:
             # This round is passed without a step, so it leaves nothing to record.
             return None
-        # Merging goes by counters, and `Run.epochs` is known by its name or order instead.
+        # Merging goes by counters, and `Run.epochs` is known by its name or order instead. With a
+        # name for each round every call is a first one, and would search all records in vain.
         self._drop_superfluous(loop, may_merge=not is_first_call and loop.kind != "epochs")
         self.records.append(loop)
         self._rounds.add(loop.round)
@@ -161,11 +169,14 @@ class LoopHistory:
         records = self.records
         dropped = []
         # A loop without an `end` has reached its total, which a resume sees from the step alone.
+        # But a place's first record stays, for `require_same_epochs` and to make the place known,
+        # and so does a merged record, whose ranges would go with it.
         is_repeat = len(records) > 1 and records[-1].place == records[-2].place
         if is_repeat and records[-1].end is None and records[-1] not in self.counted:
             dropped.append(records.pop())
         if may_merge:
             dropped += self.counted.merge(records, loop)
+        # Else the set would grow with each iteration, as the records would.
         self._rounds.difference_update(record.round for record in dropped)
 
     def require_reached(self) -> None:
@@ -181,9 +192,11 @@ class LoopHistory:
 
         `steps` counts the whole run's steps, so a smaller total is a mistake: the loop is empty.
         """
-        # A loop without limits ends wherever a stop comes, which may well be after the next total.
+        # The totals of loops that a resume passes were checked in the start that trained them. A
+        # loop without limits ends wherever a stop comes, which may well be after the next total.
         if self.is_catching_up or not self.records or self.records[-1].limits == (None, None):
             return -1
+        # `end` first: after an early stop, the next total may lie below the stopped loop's.
         return self.records[-1].end or self.records[-1].total or 0
 
     def require_same_epochs(
@@ -197,6 +210,7 @@ class LoopHistory:
         total = self.ahead[0].total if self.ahead else None
         for name, length in lengths.items():
             before = saved_lengths.get(name, length)
+            # A total that has changed by the same factor as the length was computed from it.
             if total and loop.total and length != before and total * length == loop.total * before:
                 raise UsageError(
                     f"expected len({name}) to be {before:,} as in the checkpoint, since the total "
@@ -233,7 +247,8 @@ class LoopHistory:
             and not _are_other_statements(saved.place, former_place)
         ]
         places = [saved.place for saved in free if saved.limits == loop.limits]
-        # If only one statement has these limits, the match does not rest on the order.
+        # If only one statement has these limits, the match does not rest on the order. Giving the
+        # loops names is the edit that the docs advise, so it gets no warning.
         if len(set(places)) > 1 and not loop.name:
             self._warn(
                 "The program was edited since the checkpoint, so the resume identifies its "
@@ -265,11 +280,14 @@ class LoopHistory:
             return None
         self._may_jump.discard(loop.place)
         is_unfinished = not last.has_ended(self._step)
-        # Later loops began where this one ended, so only the checkpoint's own loop may grow.
+        # Later loops began where this one ended, so only the checkpoint's own loop may grow. A loop
+        # of `steps` that gets here was stopped or is behind, so its total no longer matters.
         if saved not in (None, last):
-            has_more_steps = (loop.total or 0) > (saved.total or 0)  # it may take those left
+            # Fewer steps are fine: a program may pass those that are left, as steps=N - run.step.
+            has_more_steps = (loop.total or 0) > (saved.total or 0)
             if loop.has_batches and (loop.epochs != saved.epochs or has_more_steps):
                 raise misfit(saved, loop)
+        # Any loop may follow one that has ended, and a branch is meant to train otherwise.
         elif is_unfinished and not self._is_branch:
             # A loop of `steps` can take over from another, but a position in the data would be
             # lost.
@@ -298,7 +316,8 @@ class LoopHistory:
         """Return the record ahead that is the loop's own, or that stands for it."""
         here: Iterable[LoopRecord] = (saved for saved in self.ahead if saved.place == loop.place)
         # A program may begin at any round, as with range(first, N). After that, batches must follow
-        # in order: else the rounds after an early stop would match those of the next phase.
+        # in order: else the rounds after an early stop would match those of the next phase. A loop
+        # of `steps` may always jump, since records that fit no call may lie before its own.
         is_first_call = loop.place not in self.called or loop.place in self._may_jump
         may_jump = is_first_call or not loop.has_batches
         if not may_jump:
@@ -315,9 +334,12 @@ class LoopHistory:
         if loop.is_behind(self._step):
             # Its total identifies a finished loop of `steps`, whose record may have been dropped.
             return saved.total == loop.total
-        if not saved.has_batches and saved.end is None:  # a mere counter
+        # A loop of `steps` that was not stopped has nothing to restore. Its record matters only if
+        # it is the checkpoint's own, where the resume arrives.
+        if not saved.has_batches and saved.end is None:
             return saved is self.ahead[-1]
-        # A merged record also fits the counters of the iterations that it stands for.
+        # A merged record also fits the counters of the iterations that it stands for. Such a match
+        # lets the next call jump, so a round that must follow in order does not get it.
         outer = loop.outer if may_jump and self.counted.covers(saved, loop) else saved.outer
         rounds = ((outer, loop.outer), (saved.words, loop.words))
         # If an edit has added or removed a `for`, the values cannot be compared, and order decides.
@@ -329,6 +351,7 @@ class LoopHistory:
         Files may have been copied to other names, and a folder may have moved.
         """
         content = [self.contents.get(path) for path in loop.paths]
+        # `any`: without it, all absent or empty files would be copies of each other.
         copies = [
             saved
             for saved in fitting
@@ -343,10 +366,14 @@ class LoopHistory:
         folders = [list(map(os.path.dirname, one.paths)) for one in (best, loop)]
         is_compared = any(content) and any(map(self._saved_contents.get, best.paths))
         is_temporary = any(TEMPORARY_NAME.fullmatch(os.path.basename(path)) for path in loop.paths)
+        # A temporary file whose content was compared, and differs, is known to be no copy.
         may_be_copy = copies or (is_temporary and not is_compared)
+        # A path in another folder may be a moved file. And while the checkpoint's loop is
+        # unfinished, a new file would drop that loop's position in the data.
         if not may_be_copy and folders[0] == folders[1] and self.ahead[-1].has_ended(self._step):
             self._warn(NEW_FILE_WARNING.format(loop.paths[-1]))
             return None
+        # A single record without paths, as older releases wrote, leaves nothing to confuse.
         if len(fitting) > 1 or best.paths:
             self._warn(ALIKE_ROUNDS_WARNING)
         return best
@@ -365,11 +392,14 @@ class LoopHistory:
         if loop.number > last.number + MAX_LEFT_OUT and not is_merged:
             raise misfit(last, loop)
         # With a name for each round, a further round has an unknown place, but the same statement.
+        # Without a counter, as in `for name in phases`, a new name is a new phase instead.
         if loop.name and loop.outer and statement == self._latest_statement:
             return True
         # New batches cannot come after the checkpoint's loop while that is unfinished, so this
         # round must lie before it, even as its statement's first call.
         cannot_follow = loop.has_batches and not last.has_ended(self._step)
+        # A statement that the checkpoint lacks is new. One that this start has called already is
+        # going on beyond its recorded rounds.
         return loop.place in self._saved_places and (loop.place in self.called or cannot_follow)
 
 
@@ -377,6 +407,7 @@ def shortened(label: str) -> str:
     """Return a label as a record holds it: a long text would be copied into every checkpoint."""
     if len(label) <= MAX_LABEL_LENGTH:
         return label
+    # The start keeps the label readable. `ascii` escapes surrogates, which `encode` refuses.
     return f"{label[:40]}...{checksum(ascii(label).encode())}"
 
 
@@ -386,6 +417,7 @@ def content_of(path: str) -> str:
     It recognizes a finished file under another name. Empty files give "", since all would match.
     Errors give "" too: any string with a slash arrives here, and need not be a readable path.
     """
+    # A string with a null byte raises ValueError.
     with contextlib.suppress(OSError, ValueError):
         inner = (os.path.join(top, name) for top, _, names in _sorted_walk(path) for name in names)
         files = [*itertools.islice(inner, MAX_LISTED_FILES)] if os.path.isdir(path) else [path]
@@ -412,6 +444,7 @@ def _common_ends(a: LoopRecord, b: LoopRecord) -> int:
 
     The ends stay when a folder moves. The last name alone may be "data.npy" in all of them.
     """
+    # Not strict: an edit may have added or removed a `for` over paths.
     pairs = zip(a.paths, b.paths, strict=False)
     backwards = ([PurePath(path).parts[::-1] for path in pair] for pair in pairs)
     return sum(len(common_prefix(pair)) for pair in backwards)

@@ -5,7 +5,8 @@ which yield nothing, and *arrives* at the loop that wrote the checkpoint. The co
 runs again meanwhile, so the state is final only on arrival. A *branch* is a run that begins at
 another run's checkpoint (`job.source.origin`). loops.py defines a loop's *place*.
 
-`steps.first < 0` means that this start has made no step yet.
+`steps.first < 0` means that this start has made no step yet. A run without `job.folder` saves
+nothing, so it gets no warnings about what a resume would do.
 """
 
 from __future__ import annotations
@@ -129,6 +130,7 @@ class LoopProgram:
                     self._after_error(error)
                     raise
                 self._end_in_order()
+            # A run without a folder catches no signals, and leaves no state for a later run.
             if job.folder is not None:
                 signals.pass_on(job.votes, job.settings.signals)
                 _finished_folders.add(self._folder_key())
@@ -161,6 +163,7 @@ class LoopProgram:
                 f"track expected new names before a loop, got {name_list(list(new))} in step "
                 f"{self._job.step:,}"
             )
+        # Code after a `break` lies outside of that loop, so a resume does run it.
         for outer in (outer for outer in self.outer if not outer.is_left):
             outer.names |= new.keys()
             outer.tracked_in_epoch |= state.keys()
@@ -175,17 +178,24 @@ class LoopProgram:
                 self.unread |= replaced
         for name in state.keys() - new.keys():
             value = state[name]
-            # Before the first loop a new value may be meant, as a changed setting is.
+            # Before the first loop a new value may be meant, as a changed setting is. So only later
+            # ones are refused here, or dropped below.
             if self.loops.calls:
                 self.require_read([name])
-            # Between finished loops the checkpoint's values stay, except for counters.
+            # Between finished loops the checkpoint's values stay, or `lr = run.track(lr=lr / 2)`
+            # would halve twice. But an int is taken for the counter of a plain `for`, which must
+            # advance through the skipped loops, as in `epoch = run.track(epoch=epoch)`.
+            # `Run.epochs` starts at the checkpoint's epoch, so there an int is state like any
+            # other: `hits = run.track(hits=0)` must not reset the count in mid-epoch.
             is_counter = type(value) is int and not self.outer
             is_repeated = self.loops.is_catching_up and self.loops.calls and not is_counter
             if not is_repeated or tracked.equals(name, value):
                 tracked.replace(name, value)
                 continue
+            # Within an epoch, the value may have been computed from the state of its middle.
             if self.outer:
                 tracked.warn_unless_reset(name, value)
+            # A program that assigns the result gets the checkpoint's value, and needs no warning.
             if forgotten.discards_result(caller):
                 self._warn(
                     f"After the resume, your variable `{name}` differs from the checkpoint, "
@@ -224,6 +234,7 @@ class LoopProgram:
     @property
     def epoch(self) -> int:
         """As `Run.epoch`. Within a step, `batches(epochs=N)` may count epochs of its own."""
+        # A loop that `break` has left stays in `outer` until the next collective call.
         running = [outer for outer in self.outer if not outer.is_left]
         return running[-1].done if running and not self.steps.is_in_step else self._epochs.epoch
 
@@ -241,7 +252,8 @@ class LoopProgram:
 
     def last_end(self) -> int:
         """Return the step that the total of the next loop must exceed; -1 if any total will do."""
-        # An epoch's loops are not in the history, so the run's step is the bound.
+        # An epoch's loops are not in the history, so the run's step is the bound. Not while
+        # catching up: the restored step already lies beyond the totals of the finished loops.
         if self.outer and not self.loops.is_catching_up:
             return self._job.step
         return self.loops.last_end()
@@ -274,10 +286,13 @@ class LoopProgram:
         self._arrive(loop, site, caller, has_data)
         if loop.has_ended(job.step):
             return job.step
+        # Within `Run.epochs` one watch spans all loops, to see what changes between epochs.
         if not self._untracked.is_watching:
             self._watch(caller, kept, has_data)
         # A checkpoint at an epoch's last batch has tracked loaders just before the epoch's end. The
-        # resume has skipped the loop that would move them on, so this one would get no batch.
+        # resume has skipped the loop that would move them on, so this one would get no batch. Under
+        # a counter or `Run.epochs`, even the first loop that is called may follow that one. An
+        # unfinished loop moves its loaders itself, as does any loop that this start has run.
         is_later = loop.number or loop.outer or outer is not None
         if is_later and (not saved or saved.has_ended(job.step)) and self.steps.first < 0:
             self.tracked.leave_finished_epochs()
@@ -292,6 +307,7 @@ class LoopProgram:
             outer = self._begin_epochs(record, items, caller)
         del caller  # that frame may hold this generator
         try:
+            # A loop that has ended is not in `outer`, and so yields nothing.
             while outer in self.outer:
                 self._mark(f"{record.place}/")
                 self._epochs.outer_epoch = outer.done
@@ -319,6 +335,7 @@ class LoopProgram:
 
         The end of a nested `Run.epochs` is one more place within the enclosing epoch.
         """
+        # A slice, since the list is empty if the generator is closed only after the run's end.
         if self.outer[:1] == [outer]:
             self.tracked.implicit.end_epochs()
         else:
@@ -357,6 +374,8 @@ class LoopProgram:
             return saved, call_site.LoopSite()
 
         resumption = self.tracked.resumption()
+        # Only the first loop: its total is compared with the first record's, and its data decide
+        # whether a branch drops the records.
         if resumption is not None and not loops.calls:
             lengths = {name: len(loader) for name, loader in self.tracked.loaders().items()}
             loops.require_same_epochs(loop, resumption.saved.about.get("batches", {}), lengths)
@@ -366,6 +385,7 @@ class LoopProgram:
             # `Run.epochs` is known by its name or its order, so that it resumes after any edit.
             number = sum(place.startswith("epochs ") for place in loops.called)
             loop.place = loop.name or f"epochs {number + 1}"
+            # No former place, since version 0.3 had no `Run.epochs`.
             return loops.begin(loop, ""), call_site.LoopSite()
 
         # Rank 0's site, since ranks may loop over different files, but must have equal records.
@@ -376,7 +396,8 @@ class LoopProgram:
         # Files are read only if a checkpoint will store their digests, or has some to compare.
         if loop.paths and (job.folder or loops.ahead):
             loops.contents |= self._contents_of(loop.paths)
-        # The first start warns already, since after a resume the code has run twice.
+        # The first start warns already, since after a resume the code has run twice. Code lies
+        # between loops only from the second loop on, and surely so if a statement is called again.
         may_save = loops.calls and not loop.name and forgotten.saves_files(caller)
         if (may_save or loop.place in loops.called) and job.folder and not self.has_guard:
             self._warn(_RUNS_AGAIN_WARNING)
@@ -394,11 +415,14 @@ class LoopProgram:
         job = self._job
         loops = self.loops
         saved, site = self._record(record, caller)
+        # A name identifies the loop in any iteration; the order of unnamed loops may have shifted.
         if saved is not None and saved.outer != record.outer and not record.name:
             self._warn(_OTHER_ROUND_WARNING)
         outer = EpochLoop(record, items, caller)
+        # Ranks may have items of their own, and the checkpoint has only rank 0's digest.
         job.comm.on_root(outer.require_same_items)
         self._note_state(record, is_finished=loops.is_catching_up)
+        # The program now asks for no more epochs than are done, so there is no next item.
         if outer.done >= len(items) and record.end is None:
             record.end = job.step
         is_open = record.end is None and not loops.is_catching_up
@@ -409,6 +433,7 @@ class LoopProgram:
             # This start may never run the epochs that have tracked these names.
             self.tracked.optional |= outer.names
         if not loops.is_catching_up:
+            # `has_data`: the loop itself skips the finished epochs.
             self._arrive(record, site, caller, has_data=True)
         # Whether this start makes a step shows only within the epoch, whose loops may be finished.
         self.steps.prepare(None, makes_step=False)
@@ -425,7 +450,9 @@ class LoopProgram:
         # Nested `Run.epochs` that the body has left by `break` end first.
         while self.outer[-1] is not outer:
             self._end_epoch(is_left=True)
-        # A resume between two epochs would not run the code that tracks these names.
+        # A resume between two epochs would not run the code that tracks these names, so the
+        # checkpoint is left to the start of the next epoch's loop. Epochs without loops cannot wait
+        # for one.
         waits_for_loop = bool(outer.names and outer.loops)
         has_ended = self._end_epoch(is_left=False)
         if not self.outer:
@@ -433,6 +460,8 @@ class LoopProgram:
         # A nested loop that has ended leaves its checkpoint to the enclosing epoch.
         elif not (has_ended or waits_for_loop):
             self.steps.conclude_between_steps(last=False)
+        # No step is under way. If a `break` follows, the ranks must wait at the run's end without a
+        # timeout, as after any finished loop.
         self._job.is_concluded = True
 
     def _end_epoch(self, is_left: bool) -> bool:
@@ -441,6 +470,7 @@ class LoopProgram:
         `is_left`: the program has left the loop by `break`, so it ends whatever items remain.
         """
         outer = self.outer[-1]
+        # Without a loop, no checkpoint lies in the middle of the epoch.
         if outer.loops and (missing := outer.names - outer.tracked_before_loop):
             self._warn(
                 f"This epoch did not track {name_list(sorted(missing))} before its inner loop, so "
@@ -460,6 +490,7 @@ class LoopProgram:
         if not self._untracked.is_watching:
             self._watch(None, self._note_state(outer.record, is_finished=False), has_data=True)
         self._untracked.after_epoch(outer.numbers)
+        # The code after the loop has run, so a name that is still unchanged may be called stale.
         self.tracked.is_in_epoch = False
         if not (is_left or is_stopped or outer.done == len(outer.items)):
             return False
@@ -507,6 +538,7 @@ class LoopProgram:
         """
         job = self._job
         is_later = bool(loop.number or self.outer)
+        # A fresh run seals at its first loop too, to forget the `track` calls before the steps.
         if is_later and self.tracked.resumption() is None:
             return
         may_skip_batches = job.has_resumed and not has_data and not loop.has_ended(job.step)
@@ -517,10 +549,12 @@ class LoopProgram:
         # So PyTorch's generator stays as the program has seeded it, although `seal` restores it.
         put_back = generators.keep(shuffling)
         variables = call_site.variables_of(caller)
+        # Of variables with one name, the innermost function's wins: the loop uses that one.
         for outer in reversed(self.outer):
             variables = call_site.variables_of(outer.caller) | variables
         self.tracked.seal(variables, bool(job.source.origin), bool(self.outer))
         put_back()
+        # If the loops never drew from the global generators, the resume has changed no shuffle.
         if may_skip_batches and self.tracked.implicit.streams.members and forgotten.zips(caller):
             self._warn(
                 "This loop uses zip() or islice(). If you do that to skip finished batches, a "
@@ -552,6 +586,7 @@ class LoopProgram:
         job = self._job
         ahead = self.loops.ahead
         if job.source.origin:
+            # Rank 0's count, since ranks with data of their own must still decide alike.
             samples = job.comm.broadcast_object(samples_of(loader))
             counts = [saved.data.get("samples") for saved in ahead if saved.data]
             if job.folder is None or samples not in counts:
@@ -584,7 +619,8 @@ class LoopProgram:
         if not job.source.origin:
             self._file_order = FileOrder(self.loops, self._contents_of, self._warn)
         if records and "lines" in records[-1] and not records[-1]["has_batches"]:
-            # Only its summary tells that a run of version 0.3 has ended in order.
+            # An orderly end reopens a stopped loop of `steps` (see `_end_in_order`). For a run of
+            # version 0.3, only its summary tells of such an end.
             summary = Path(saved.path).parent.parent / "summary.json"
             if job.comm.on_root(lambda: step_log.read_summary(summary)).get("steps") == job.step:
                 self.loops.ahead[-1].end = None
@@ -616,6 +652,7 @@ class LoopProgram:
     @advisory()
     def _warn_of_size(self, of_loops: dict[str, Any]) -> None:
         """Warn long before the records outgrow a manifest, which would make checkpoints fail."""
+        # Only rank 0 prints warnings, so the others need not serialize the records.
         if self._job.comm.rank == 0 and len(json.dumps(of_loops)) > MANY_RECORDS_BYTES:
             self._warn(_MANY_RECORDS_WARNING)
 
@@ -644,6 +681,7 @@ class LoopProgram:
 
     def _after_error(self, error: BaseException) -> None:
         """Add advice to an error of the program. Not collective."""
+        # After a step of this start, the loop's variables are set, and an error has other causes.
         has_skipped = self._job.has_resumed and self.loops.calls and self.steps.first < 0
         if isinstance(error, RankMismatch) and self.steps.is_in_step:
             # Ranks that branch on their own loss make different collective calls.
@@ -652,12 +690,14 @@ class LoopProgram:
             # A skipped loop leaves its variables unset, its counts at 0 and its lists empty.
             error.add_note(_SKIPPED_LOOP_NOTE)
         elif isinstance(error, SystemExit) and not self.loops.is_catching_up:
-            # `sys.exit` is an orderly end too, as after a time budget.
+            # `sys.exit` is an orderly end too, as after a time budget. While catching up,
+            # `_end_in_order` could replace the program's exit by a CheckpointError.
             self._end_in_order()
 
     def _end_in_order(self) -> None:
         """Say why no step was made, and let a new start continue stopped steps. Not collective."""
         job = self._job
+        # A run that only reads its state has no record, and was not meant to make a step.
         if not self.loops.calls:
             return
         if self.loops.is_catching_up:
@@ -678,6 +718,7 @@ class LoopProgram:
                 f"{job.source.run_dir}, and this one has resumed its final state. Give each fold "
                 "or trial a directory of its own, or loop over run.epochs(folds) in one Run."
             )
+        # Restarting a complete run is normal. A stopped run or a new branch is expected to train.
         if self.steps.first < 0 and (is_stopped or job.source.origin):
             self._warn(
                 "No step was made: the checkpoint's training had already ended, after step "
@@ -685,7 +726,8 @@ class LoopProgram:
                 "run.steps(), run.batches() or run.epochs()."
             )
         # A stop followed by an orderly end is taken for a time budget, which the next start
-        # continues. The manifest itself must say so: a URL has no summary that could.
+        # continues. The manifest itself must say so: a URL has no summary that could. A stop of
+        # `batches` or `epochs` is taken for early stopping, and stays.
         if is_stopped and not loop.has_batches and job.saver and job.comm.rank == 0:
             with contextlib.suppress(FileNotFoundError):  # a branch that has made no step
                 job.saver.retention.amend(naming.name_of(job.step), _reopen_last_loop)

@@ -54,7 +54,10 @@ class UntrackedWarnings:
         """Take the snapshots with which later values are compared: only changing state is lost."""
         frames = {*outer, caller} if caller else outer
         self._objects = [ForgottenObjects(frame, kept) for frame in frames]
+        # `has_data` is True, since `Run.epochs` holds the position between epochs.
         self._between_epochs = [ForgottenState(frame, kept, True) for frame in outer]
+        # Epochs without a loop have no first step. A later loop's function still has the earlier
+        # loops' variables, such as their loader, which would be named wrongly.
         if caller and self._is_first_loop:
             self._in_first_step = [ForgottenState(frame, kept, has_data) for frame in frames]
 
@@ -77,6 +80,7 @@ class UntrackedWarnings:
         self.after_step()
         for watched in self._between_epochs:
             self._warn(watched.warnings_of_streams())
+        # Unlike the snapshots above, `numbers` exists also in a run that saves nothing.
         if self._job.folder:
             self._warn(numbers.warnings(self._tracked))
 
