@@ -128,6 +128,7 @@ class Communicator:
         self.rank = transport.rank
         self.size = transport.size
         self._splits = 0
+        # A child keeps its parent's owner, even if another thread makes the split.
         self.dispatch: Dispatch = Dispatch(
             transport, None if parent is None else parent.guard.owner
         )
@@ -142,6 +143,7 @@ class Communicator:
             self.family = parent.family
         self.family.add(self)
         if self.size > 1:
+            # A single rank opens no shared memory, and leaves no other rank waiting.
             _require_file_descriptors(transport, is_world=parent is None)
         # Groups of a mesh must round like their siblings, so only the whole job and its nodes may
         # fold in the order of their NUMA domains; see `splitting.find_domains`.
@@ -151,6 +153,7 @@ class Communicator:
         self.dispatch.connect(is_whole, is_flat)
         self.layout: NodeLayout = self.dispatch.layout
         self.gains_by_rounding = to_owners.needs_rounding(self.layout)
+        # Versions and placement are logged once for a job, and thread ranks have no placement.
         if parent is None and isinstance(transport, MpiTransport):
             explain.start(transport, self.layout)
         self.dispatch.log_transports()
@@ -324,12 +327,14 @@ class Communicator:
                 from hpcai.comm.gpu import device
 
                 on_gpu = device.symmetric_empty(self, xp, template.shape, dtype)
+                # None: other ranks ask for a host array, so this rank must join their call below.
                 if on_gpu is not None:
                     return on_gpu
         self.dispatch.agree(CallRecord("symmetric_empty", template, problem=problem))
         memory = self.dispatch.node_memory
         shared = None if memory is None else memory.empty(shape, dtype)
-        # An ordinary array gives the same results, only with copies.
+        # An ordinary array gives the same results, only with copies. A rank that asked for cupy has
+        # joined the collective allocation only for the other ranks' sake.
         if shared is None or xp is not np:
             return xp.empty(shape, dtype)
         return shared
@@ -398,6 +403,7 @@ class Communicator:
     @property
     def notices_ends(self) -> bool:
         """True if a waiting rank detects that the process of another rank has ended."""
+        # Unless all ranks share memory, it is left to MPI to report an ended rank.
         return self._memory is None or self._memory.notices_ends
 
     def addresses(self, x: Any) -> list[int] | None:
@@ -407,6 +413,7 @@ class Communicator:
         """
         if foreign.is_foreign(x):
             x = operands.readable("addresses", x)
+        # The node's shared memory knows only host arrays; a GPU's are mapped in gpu/peers.py.
         if self._memory is None or namespace(x) is not np:
             return None
         return self._memory.addresses(x)
@@ -422,6 +429,7 @@ class Communicator:
         if foreign.is_foreign(x):
             parts = self.parts(operands.readable("parts", x))
             return parts and [operands.like(part, x) for part in parts]
+        # The node's shared memory knows only host arrays; a GPU's are mapped in gpu/peers.py.
         if self._memory is None or namespace(x) is not np:
             return None
         return self._memory.parts(x)
@@ -534,8 +542,10 @@ class Communicator:
             self.dispatch.note_interruption(error)
             raise
         if status:
+            # A Python number, such as a loss, is frequent, and skips the tests for arrays.
             if type(x) in (float, int):
                 return scalars.collective(self, "allreduce", x, op, 0)
+            # A view of some fields needs a copy too, but its error is the dtype, not strides.
             is_vector = isinstance(x, np.ndarray) and x.ndim == 1 and not x.dtype.names
             if is_vector and checks.needs_c_order("allreduce", x):
                 # Other strided arrays are copied. Here released programs catch the error.
@@ -575,6 +585,7 @@ class Communicator:
         # `allreduce` promises to round once, so it may have to send partial sums as f32. Gradients
         # can bear more roundings, and save a third of the bytes. The request travels in place of
         # the root, so the fast path and the comparison of calls need no further argument.
+        # $HPCAI_ALGORITHM names only an all-reduce's algorithm.
         if algorithm == "auto" and kind == "allreduce":
             algorithm = self._preferred
         self.collective(kind, x, op, self._rounding(x, op), algorithm, out)
@@ -588,9 +599,11 @@ class Communicator:
 
     def _rounding(self, x: Array, op: str) -> int:
         """Return MAY_ROUND where that saves bytes and keeps a mean in range; else 0."""
+        # Only 16-bit floats are widened, so other dtypes have no f32 bytes to save.
         if not self.gains_by_rounding or x.itemsize != 2 or x.dtype.kind in "iu":
             return 0
-        # With unequal groups, the rounded parts of the largest f16 can add up to infinity.
+        # With unequal groups, the rounded parts of the largest f16 can add up to infinity. A mean
+        # of finite values must stay finite; a sum need not, and bf16 has f32's range.
         if op == "mean" and x.dtype == np.float16 and not to_owners.has_equal_groups(self.layout):
             return 0
         # "max" and "min" need no request: rounding cannot change them (see `runner.call_of`).
@@ -726,7 +739,8 @@ class Communicator:
         Raises: as `allreduce`.
         Cost: between N nodes, n(N-1)/N elements leave each node.
         """
-        # An array without axes, such as a loss, has no room for the other ranks' values.
+        # An array without axes, such as a loss, has no room for the other ranks' values, unless
+        # `out` has. A numpy number has no axes either, but must give a list, as Python's do.
         if out is None and getattr(x, "ndim", 1) == 0 and not scalars.is_number(x):
             return arrays.allgather_value(self, x, algorithm)
         return self.collective("allgather", x, "", 0, algorithm, out)
@@ -810,8 +824,10 @@ class Communicator:
         """
         if self.repeat("reduce", x, op, root, out):
             return out if self.rank == root else None
-        # The test of the type comes first, since it is the cheapest and settles most calls.
+        # The test of the type comes first, since it is the cheapest and settles most calls. With
+        # `out`, a number counts as an array without axes, so that the result has a dtype.
         if type(x) is not np.ndarray and out is None and scalars.is_number(x):
+            # Numbers take an all-reduce, which would accept any root.
             if problem := checks.root_problem("reduce", root, self.size):
                 self.dispatch.refuse("reduce", problem)
             total = scalars.collective(self, "reduce", x, op, int(root))
@@ -836,6 +852,7 @@ class Communicator:
         """
         if self.repeat("gather", x, "", root, out):
             return out if self.rank == root else None
+        # The same test as in `reduce`.
         if type(x) is not np.ndarray and out is None and scalars.is_number(x):
             # As objects, numbers keep their types, which may differ between ranks.
             return self.gather_object(x, root)
@@ -987,12 +1004,15 @@ class Communicator:
         Arguments and errors as `irecv` and its `wait`.
         """
         transfer = False
-        if self.mailbox and not self.transport.expected:  # earlier receives come first
+        # The mailbox takes the next message at once, which must not overtake an earlier `irecv`.
+        if self.mailbox and not self.transport.expected:
             self.guard.admit("irecv")
             try:
                 transfer = self.mailbox.receive(x, source, lane)
             except BaseException:
-                if self.mailbox.unfinished:  # it takes the next header, so it must take its array
+                # A signal handler has raised, but the posted receive still takes the next header.
+                # Its array must be taken too, or the next receive would read that as a header.
+                if self.mailbox.unfinished:
                     message.continue_receive(self, self.mailbox.unfinished, x, source, lane)
                 raise
             if transfer is True:
@@ -1097,6 +1117,7 @@ class Communicator:
             # Wait for the work with a heartbeat; `.result` then returns its value, or raises.
             local_work = work if self.rank == 0 else lambda: cast(T, None)
             work = heartbeat.run(self, local_work).result
+        # A single rank needs no guard here or below: no other rank waits for its broadcast.
         if self.size > 1:
             self.guard.admit("on_root")  # an error of earlier calls is not sent as that of `work`
         result: Any = None

@@ -150,6 +150,7 @@ class CompressedCall:
         Spans are cut where an array ends, since no block may span two arrays: under one scale, the
         small gradients of one would be lost beside the large ones of the other.
         """
+        # A rank on no rail has no spans, and np.concatenate refuses an empty list.
         tables = [np.empty((0, 4), np.int64)]
         for buffer, start, stop in spans:
             positions, lengths = self._tables[buffer - FIRST_RUN]
@@ -205,6 +206,7 @@ def build(
             _pipeline(builder, place, call, _allreduce_stages(place, call, pacing))
     else:
         _reduce_scatter(builder, place, call)
+    # The values are f32 already, so no fold needs a wider type.
     return builder.finish(widens=False)._replace(form=call.form)
 
 
@@ -216,6 +218,7 @@ def place_of(layout: NodeLayout, rank: int, call: CompressedCall) -> Place:
     if call.kind == "reduce_scatter":  # the part of each node ends with a padded block
         # With 8 blocks for each node, that padding adds at most an eighth.
         shortest = max(shortest, 8 * BLOCK * len(nodes.nodes))
+    # A rail needs a rank on every node, so the smallest node limits the rails.
     return Place(nodes, rank, max(1, min(nodes.smallest, sum(call.lengths) // shortest)))
 
 
@@ -254,6 +257,8 @@ def _cut_stages(place: Place, call: CompressedCall) -> list[list[Span]]:
     # Nodes with several ranks have sums to overlap with the transfers. They get more stages than
     # the cache needs, as long as a share does not become too short.
     if place.layout.largest > 1:
+        # A block has one owner. On over 512 nodes a share keeps a block for every eighth node, so
+        # that no owner sums more than 8 times its even part.
         count = max(count, min(MIN_STAGES, share // max(MIN_SHARE, nodes * BLOCK // 8)))
     # Stages end at whole blocks of every rail, so that a cut adds no padded record.
     unit = place.rails * BLOCK
@@ -313,7 +318,8 @@ def _allreduce_stages(place: Place, call: CompressedCall, pacing: Pacing) -> Ite
         tables = [_blocks(call.pieces(_share(place, spans))) for spans in group]
         blocks = np.concatenate(tables)
         owners = np.concatenate([np.arange(len(table)) * nodes // len(table) for table in tables])
-        # With fewer blocks than nodes, the rails take turns, so that no node owns many.
+        # With fewer blocks than nodes, the rails take turns, so that no node owns many. A rank on
+        # no rail has no blocks, so any number serves it.
         owners = (owners + (place.rail_index or 0)) % nodes
         # Two ranks have no work on a node, so the stages can be cut freely; see SEGMENT_BLOCKS.
         if not pacing.is_for_gpu and place.layout.size <= 2:
@@ -352,6 +358,7 @@ def _reduce_scatter(builder: Builder, place: Place, call: CompressedCall) -> Non
     by_node = [
         _blocks(call.pieces(_chunks(place, call, ranks, place.rail_index))) for ranks in nodes
     ]
+    # As in an all-reduce, stages keep a share in the cache, and a GPU takes fewer.
     count = ceil_div(length, place.rails * min(MAX_SHARE, len(nodes) * SHARE_PER_NODE))
     if builder.pacing.is_for_gpu:
         count = min(count, ceil_div(F32_BYTES * length, builder.pacing.block_bytes))
@@ -378,13 +385,16 @@ def _pipeline(
 ) -> None:
     """Add the stages, which take turns: one is summed or coded while another's messages travel."""
     rail = place.rail
-    # The stages under way at once. More hide longer transfers, but each needs scratch memory.
+    # The stages under way at once. More hide longer transfers, but each needs scratch memory. Two
+    # ranks can afford a third, since their CPUs take short stages (SEGMENT_BLOCKS).
     depth = 3 if place.layout.size == 2 else 2
-    # For two nodes one exchange sends as many bytes as two laps, and rounds once, not twice.
+    # For two nodes one exchange sends as many bytes as two laps, and rounds once, not twice. A
+    # reduce-scatter has one lap, so an exchange would double its bytes.
     is_exchange = len(place.layout.nodes) == 2 and call.kind == "allreduce"
 
     def turns(index: int, stage: _Stage) -> Iterator[bool]:
         # Yields True at each pause, so that `next(current, False)` tells a pause from the end.
+        # A rank that is alone on its node has nothing to sum or spread there.
         on_node = stage.spans if place.local_size > 1 else ()
         builder.on_node_each("reduce_scatter", on_node, F32_BYTES, place.rail_ranks)
         if rail is None:
@@ -534,6 +544,7 @@ class _Records:
 
     def _messages(self, blocks: range) -> list[range]:
         """Cut blocks into messages of whole records, so that each can be coded by itself."""
+        # A record is never cut, even if it is longer than a segment.
         longest = max(1, self._builder.pacing.segment_bytes // self._record_bytes)
         count = ceil_div(len(blocks), longest)
         return [blocks[split(len(blocks), count, index)] for index in range(count)]
@@ -550,6 +561,7 @@ class _Records:
         cuts = {blocks.start, blocks.stop, *run_ends.tolist(), *filter(blocks.__contains__, ends)}
         for part in itertools.starmap(range, itertools.pairwise(sorted(cuts))):
             values, pieces = _joined(self._blocks[part.start : part.stop])
+            # A later round sends terms of fewer blocks, so a term may end before this part.
             covering = (term for term, end in zip(terms, ends, strict=True) if end >= part.stop)
             spans = [self._part(term, part) for term in covering]
             self._builder.code(

@@ -163,8 +163,11 @@ class Place:
         shortest: float = pacing.column_bytes
         # With cross-memory attach each rail sums its own part of a column; see SHORTEST_WINDOW.
         if node_counter.suits_attach("reduce_scatter", layout.domains):
+            # With few rails the factor is below 1, but a column must still pay for its barrier.
             shortest *= max(1, self.rails * SHORTEST_WINDOW)
         column_bytes = nbytes / rail_algorithm.column_count(len(layout.nodes))
+        # Nothing overlaps if the executor stops its messages during a node's step, if no node has
+        # ranks to sum, or if the cores themselves move the messages (`column_bytes` is 0).
         if pacing.overlaps and layout.largest > 1 and 0 < shortest <= column_bytes:
             return NodeSide(builder, self.rail_ranks, self.rail_index, self.local_size == 1)
         return None
@@ -272,7 +275,7 @@ def allreduce(builder: Builder, place: Place, call: Call, rail_algorithm: RailAl
         own_part = place.rail_part(block, call.itemsize)
         results = own_part.cut(nodes, call.itemsize)
         if sends_16_bits:
-            # Round the node's sums, so that they travel as 16 bits.
+            # Round the node's sums, so that they travel as 16 bits. A lone rank has not widened.
             if sums != block:
                 builder.copy(own_part, place.rail_part(sums, call.fold_itemsize))
             to_owners.reduce_scatter(builder, rail, results, call.divisor // node_divisor)
@@ -302,7 +305,9 @@ def _block_bytes(place: Place, call: Call) -> int:
     nodes = len(place.layout.nodes)
     block_bytes = BYTES_PER_PEER * nodes * place.rails
     if nodes == 2 and place.layout.largest > 1:
-        block_bytes //= 4  # a finer pipeline; on two nodes the blocks change no sum
+        # Shorter blocks overlap more of the node's work. With two nodes they change no sum, since
+        # a + b = b + a; with more, a block's cut decides where each element's ring begins.
+        block_bytes //= 4
     if place.layout.largest == 1 and to_owners.serves(place.layout, call):
         return 2 * block_bytes  # the caller counts f32, but here no block is widened
     # A widened block passes through scratch memory, which must not grow with the nodes.
@@ -347,7 +352,9 @@ def reduce_scatter(
     rail = place.rail
     sends_16_bits = to_owners.serves(place.layout, call)
     node_divisor = _node_divisor(place, call)
-    if rail is not None and place.layout.largest == 1:  # only widened messages need a table
+    # With one rank on each node, the chunks already lie in the order of the rail. Only a call that
+    # sends f32 for 16-bit floats still needs the table, in which they are widened.
+    if rail is not None and place.layout.largest == 1:
         chunks = call.array.cut(rail.size, call.itemsize)
         if sends_16_bits:
             to_owners.reduce_scatter(builder, rail, chunks, call.divisor)
@@ -397,8 +404,9 @@ def reduce_scatter(
 def _needs_no_table(place: Place, call: Call, rail_algorithm: RailAlgorithm) -> bool:
     """Return whether the rails can work on the ranks' chunks where these lie in the array.
 
-    Every rank must be on a rail, and nothing be widened. Only the ring sends single chunks; halving
-    sends several in one message, so they must be adjacent.
+    Only the ring sends single chunks; halving sends several in one message, so they must be
+    adjacent. Every rank must be on a rail, since a rail carries only its own ranks' chunks. And
+    16-bit floats need the table, since the array has no room for their f32.
     """
     return rail_algorithm is ring and place.rails == place.layout.largest and not call.widens
 
@@ -570,7 +578,9 @@ def _tables(builder: Builder, place: Place, call: Call) -> Iterator[ChunkTable]:
     """
     size = place.layout.size
     longest_chunk = ceil_div(call.length, size)
+    # A GPU's pacing has its own length, since each block costs it launches and waits.
     block_bytes = builder.pacing.block_bytes or BLOCK_BYTES
+    # With more ranks than a block has elements, each rank's piece still needs one.
     step = max(1, block_bytes // call.fold_itemsize // size)
     for offset in range(0, longest_chunk, step):
         length = min(step, longest_chunk - offset)

@@ -142,11 +142,12 @@ def _laps(
     # The node's collectives lie between the segments, so all its ranks need the same count.
     if node is not None:  # all rails cut alike
         longest = (node.summed if folded else node.gathered).longest
-    # Short segments let a rank fold or forward early. An all-gather of two nodes does neither, so
-    # it takes long messages, and fewer handshakes.
+    # Short segments let a rank fold, forward or spread early. An all-gather of two nodes without a
+    # `node` does none of these, so it takes long messages, and fewer handshakes.
     is_only_stored = folded is None and rail.size == 2 and node is None
     segment_bytes = builder.pacing.longest_copy if is_only_stored else builder.pacing.segment_bytes
-    # All chunks get the same count, so that an index says which chunk a segment belongs to.
+    # All chunks get the same count, so that an index says which chunk a segment belongs to. A rail
+    # of empty chunks still needs one, since the window must not be 0.
     segments_per_chunk = max(1, ceil_div(longest, segment_bytes))
 
     def segments(chunks: Sequence[Span], behind: int) -> list[Span]:
@@ -216,6 +217,7 @@ def broadcast(builder: Builder, rail: Rail, span: Span, root: int) -> None:
     depth = builder.pacing.depth
     # A rank receives segment `step` while it forwards the one from depth - 1 steps earlier.
     for step in range(len(segments) + depth - 1):
+        # The root only sends, and the last rank of the chain only receives.
         if distance > 0 and step < len(segments):
             builder.receive(rail.peer(-1), segments[step])
         if distance < rail.size - 1 and step >= depth - 1:

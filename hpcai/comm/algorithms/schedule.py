@@ -568,6 +568,7 @@ class Builder:
         it may write `out` itself. That saves a short all-reduce a copy.
         """
         match self.steps[-2:]:
+            # Unequal lengths mean rounding to 16 bits, which only a `Copy` does.
             case [Fold() as fold, Check()] if fold.out == source and out.nbytes == source.nbytes:
                 self.steps[-2:] = [Check(), fold._replace(out=out)]
             case _:
@@ -577,12 +578,14 @@ class Builder:
         """Add a `Code`. Only records travel, so its f32 values need no wait."""
         for term in step.terms:
             self._before_reading(term)
+        # Decoding has no `out`: it writes only the values.
         if step.out is not None:
             self._before_writing(step.out)
         self.steps.append(step)
 
     def pack(self, pieces: ChunkPieces, slots: Slots, unpacks: bool = False) -> None:
         """Add a `Pack`. It waits for whole spans, since its single copies are never listed here."""
+        # A `Pack` without elements would only add waits.
         if pieces.chunks and pieces.length:
             self._before_reading(slots.span if unpacks else pieces.array)
             self._before_writing(pieces.array if unpacks else slots.span)
@@ -644,7 +647,8 @@ class Builder:
 
     def compare(self, digest: Span) -> None:
         """Add a `Compare`."""
-        # Wait for the own send first: it ends while the peer's message is still on its way.
+        # `Compare` may write DIGEST, which the own send reads. That wait comes first: the send ends
+        # while the peer's message is still on its way.
         self._before_writing(DIGEST)
         self._before_reading(digest)
         self.steps.append(Compare(digest))

@@ -69,6 +69,7 @@ class WorldShape(NamedTuple):
         # The first nodes take the remainder, so the sizes descend and add up to `rest`.
         sizes = [ceil_div(rest - node, others) for node in range(others)]
         layout = NodeLayout.of_sizes([*sizes, self.rails])
+        # If no two ranks share a domain, a real node counts as one domain (`domains.named`).
         if self.domains < layout.largest:
             layout.domains = domains.in_blocks(layout.largest, self.domains)
         return layout
@@ -106,7 +107,8 @@ def rails(layout: NodeLayout, call: Call, algorithm: str) -> int:
     elif algorithm == "halving_doubling":
         min_rail_bytes = HALVING_RAIL_BYTES
     else:
-        return 1
+        return 1  # SHORT sends from a node's first rank, and "ring" leaves a node at one rank
+    # A rail needs a rank on every node, so the smallest node limits the rails.
     return max(1, min(layout.smallest, call.length * call.fold_itemsize // min_rail_bytes))
 
 
@@ -190,6 +192,7 @@ def build(
     if call.array.nbytes == 0:
         opening.agree(builder, place)
     elif algorithm == SHORT:
+        # Only the exchange between nodes divides a mean, and its receives have a fixed size.
         assert len(layout.nodes) > 1
         assert opening.payload_bytes(call, layout.size) <= opening.SHORT_BYTES
         _IN_OPENING[call.kind](builder, place, call)
@@ -210,6 +213,7 @@ def sends_to_owners(layout: NodeLayout, call: Call, algorithm: str) -> bool:
     """
     # In these two cases each rank counts as a node; see `_ring` and `build`.
     is_flat = algorithm == "ring" or len(layout.nodes) == 1
+    # `widens` comes first, so that other calls do not build a flat layout of all ranks.
     return call.widens and to_owners.serves(layout.flat if is_flat else layout, call)
 
 

@@ -267,7 +267,7 @@ def choose_for(call: Call, shape: WorldShape, constants: Constants) -> str:
     if call.kind == "allreduce" and constants.library_byte_s:
         nbytes = call.length * call.fold_itemsize
         library_s = predict("mpi", nbytes, shape, constants)
-        # This schedule sends 16-bit floats as they are, while MPI gets them as f32.
+        # This schedule sends 16-bit floats as they are, while MPI and SHORT send them as f32.
         if algorithm != SHORT and table.sends_to_owners(shape.layout(), call, algorithm):
             nbytes = call.array.nbytes
         schedule_s = predict(algorithm, nbytes, shape, constants)
@@ -289,6 +289,7 @@ def _choose_schedule(call: Call, shape: WorldShape, constants: Constants) -> str
         # Bundles forward the rows in log2 N rounds, in place of a message to each node. But a
         # byte then crosses log2(N) / 2 links, and all ranks of a node send.
         extra_s = node_step_s * shape.rails * (math.log2(shape.nodes) / 2 - 1)
+        # Up to 4 nodes `extra_s` is not positive, but log2 N rounds then save at most one message.
         bundles_are_cheap = 0 < extra_s < constants.message_s / RING_LATENCIES
         return "halving_doubling" if bundles_are_cheap else "hierarchical"
     if shape.nodes <= 3:  # the ring takes no more rounds than halving
@@ -309,6 +310,7 @@ def _ring_waits_for_folds(call: Call, shape: WorldShape, constants: Constants) -
     In a simulation of 1,024 nodes with one rail, such a ring took 1.7 times as long as halving.
     """
     chunk_bytes = call.length * call.fold_itemsize / (shape.rails * shape.nodes)
+    # Other calls fold nothing, and a longer chunk is folded while its next segment travels.
     if call.kind not in ("allreduce", "reduce_scatter") or chunk_bytes > FABRIC.segment_bytes:
         return False
     rounds = math.ceil(math.log2(shape.nodes))
@@ -331,9 +333,12 @@ def _is_short(call: Call, shape: WorldShape, constants: Constants) -> bool:
     # A broadcast to more than 3 nodes is a scatter and an all-gather.
     has_two_laps = call.kind == "allreduce" or (call.kind == "broadcast" and shape.nodes > 3)
     laps = 2 if has_two_laps else IN_PLACE_LAPS
+    # The opening sends and folds the array in every round, and copies it in and out. The laps would
+    # send and fold it about once.
     extra_byte_s = (rounds - 1) * constants.network_byte_s + (rounds + 1) * constants.fold_byte_s
     extra_s = nbytes * extra_byte_s
     return (
+        # On one node the opening has no exchange that could carry the array.
         shape.nodes > 1
         # The opening's receives have this fixed size, whatever the tuning says.
         and nbytes <= opening.SHORT_BYTES
@@ -352,6 +357,7 @@ def fit(measured: Sequence[tuple[str, int, float]], shape: WorldShape) -> Consta
     # Each row is divided by its time, so that the target is 1 and the errors are relative.
     rows = np.array([terms(name, nbytes, shape) for name, nbytes, _ in measured]) / seconds[:, None]
     # A constant that no measurement depends on keeps its default; a 0 would make that work free.
+    # One size of node cannot tell the ASSUMED constants from `node_call_s` and `node_byte_s`.
     is_measured = rows.any(0) & ~np.isin(Constants._fields, ASSUMED)
     values = np.where(is_measured, 0.0, Constants())
     values[is_measured] = _nonnegative_lstsq(rows[:, is_measured])
@@ -369,6 +375,7 @@ def _nonnegative_lstsq(rows: Array) -> Array:
     scale = np.abs(rows).max(0)
     active = np.arange(rows.shape[1])
     while len(active):
+        # numpy 1 warns unless `rcond` is given.
         solved, *_ = np.linalg.lstsq(
             rows[:, active] / scale[active], np.ones(len(rows)), rcond=None
         )
@@ -425,6 +432,7 @@ def load(library: str, shape: WorldShape) -> tuple[Constants, str]:
     machine = cache_key.split(" on ", 1)[1]  # the processor and the MPI library; see `key`
     # Sorted, so that the choice, and with it the sums, does not depend on the order of tunings.
     for name in sorted(tuned):
+        # -1, since a key of another version may have no " on ".
         if name.split(" on ", 1)[-1] == machine:
             return _for_other_job(name, tuned[name], shape.per_node), "tuned for another shape"
     return Constants(), "untuned"

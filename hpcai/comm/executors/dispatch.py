@@ -125,6 +125,7 @@ class Dispatch:
         self.fast_path = _no_fast_path if self.native is None else self.native.try_fast_path
         self.fast_chunk: Any = _no_fast_path if self.native is None else self.native.try_chunk
         # The log's wrapper costs a Python call, so without the log the kernels are called directly.
+        # Between nodes it is not needed, since the runner logs each new plan.
         if self.log.was_on and self.memory is not None:
             self.fast_path = self.log.watching(self.fast_path)
             self.fast_chunk = self.log.watching(self.fast_chunk)
@@ -202,8 +203,11 @@ class Dispatch:
                 status = self.runner.agree(key, call.kind)
             if status:
                 self.fail(status, call)
+                # Without a problem, `fail` has returned because only some ranks have GPU arrays.
+                # Those return to their callers, which compare again with host copies. The ranks
+                # with host arrays must meet that second comparison.
                 if call.problem is None and namespace(call.x) is np:
-                    self.agree(call)  # the other ranks now have host copies of their GPU arrays
+                    self.agree(call)
         if call.problem is not None:
             # All ranks have left this call together, so the communicator stays usable.
             self.guard.mark_collective_error(call.problem)
@@ -258,11 +262,14 @@ class Dispatch:
         key = compared.key(self.rank, self.guard.thread)
         if self.memory is not None and algorithm in ("auto", "node"):
             kind_code = checks.KINDS.index(kind)
+            # A dtype without a fold is only ever copied, so the kernels take it as bytes.
             dtype_code = FOLD_CODES.get(flat.dtype, checks.BYTES)
             divisor = self.size if op == "mean" else 1
             work = kind_code, dtype_code, checks.FOLDS[op], divisor, root, flat, key, self.size
+            # A caller that names "node" must get shared memory, even where MPI is faster.
             status = self.memory.native.collective(*work, source, allows_mpi=algorithm == "auto")
             if self.log.was_on:
+                # With a source `flat` may be only one chunk, so the log takes the call's array.
                 self.log.call_in_memory(kind, op, flat if source is None else call.x, status)
             # Tuning has found MPI faster for this size. The ranks have compared the call.
             if status == node.FOR_MPI:
@@ -273,7 +280,7 @@ class Dispatch:
         if status:
             # `fail` returns if only some ranks had GPU arrays. They try again with host copies.
             self.fail(status, compared)
-            self.checked_calls += 1
+            self.checked_calls += 1  # the GPU ranks count their second try, and counts must agree
             self.run(call, flat, outer, source)
 
     def run_mpi(self, x: Array, op: str) -> None:
@@ -323,6 +330,7 @@ class Dispatch:
         """
         if self.size == 1:
             return Plan(None, call=call, details=details)
+        # Only a number is reduced without an array in its record (calls/scalars.py).
         name = f"{call.kind} of a number" if call.op and call.x is None else call.kind
         way = "shared memory" if self.memory is not None else "its only algorithm, over messages"
         self.log.call(name, call.op, None, 0, way)
@@ -353,7 +361,8 @@ class Dispatch:
 
     def allow_repeats(self, plan: Plan, x: Any, out: Any) -> None:
         """Give `rooted_path` the plan of the reduce or gather that has just run on these arrays."""
-        # The plan's digest includes the calling thread, and the fast path serves only the owner.
+        # The plan's digest includes the calling thread, and the fast path serves only the owner. A
+        # single rank has no routine to repeat, and the Python executor has no fast path.
         if self.size > 1 and not self.guard.thread and (kernels := self.runner.executor.native):
             arguments = (plan.call.kind, x, plan.call.op, plan.call.choice, out)
             kernels.add_rooted(arguments, plan.routine, plan.digest)
@@ -391,6 +400,7 @@ class Dispatch:
             self.checked_calls -= 1
             raise nested_error(call.kind, "a collective")
         if status != node.MISMATCH:
+            # Only kernels return such a status; the Python executor raises its errors itself.
             failed_executor = self.memory or self.runner.executor
             assert isinstance(failed_executor, node.Node | native.NativeExecutor)
             try:
@@ -404,13 +414,14 @@ class Dispatch:
             description += f" on thread {threading.current_thread().name!r}"
         calls = mismatch.collect(self.transport, description, call.key(0, self.guard.thread))
         # Another rank's program has ended. This error is then no crash, which would abort the job
-        # while that rank may still save.
+        # while that rank may still save. A rank that leaves would find its own side here.
         if call.kind != "leave" and any(side.startswith(checks.LEFT) for side in calls.sides):
             ended_peers.state.has_seen_end = True
         self.mixes_gpu_and_host = calls.differ_only_in_devices
         if self.mixes_gpu_and_host or call.problem is not None:
             return
-        # A rank's death can spoil the comparison, and recovery must see that as a failure.
+        # One side means that all calls are equal. A rank's death has then spoiled the comparison,
+        # and recovery must see that as a failure.
         if ulfm.enabled() and len(calls.sides) == 1:
             raise RankFailed(
                 "all ranks make the same call, but their comparison came out wrong: a rank failed "

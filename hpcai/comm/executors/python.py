@@ -127,7 +127,8 @@ class PythonExecutor:
             name: names the call in errors.
             key: of stochastic rounding.
         """
-        # The scratch memory only grows, so that repeated calls allocate nothing.
+        # The scratch memory only grows, so that repeated calls allocate nothing. It is zeroed,
+        # since `SilentRank` (reduce/buckets/counting.py) decodes records that never arrive.
         if self._scratch.size < routine.schedule.scratch_bytes:
             self._scratch = np.zeros(routine.schedule.scratch_bytes, np.uint8)
         first, *others = map(_bytes_of, arrays)
@@ -215,6 +216,7 @@ def fold(out: Array, left: Array, right: Array, op: str, divisor: int = 1) -> No
         operands = [native.address(left), native.address(right)]
         native.kernels().fold_ranks(*codes, [native.address(out)], operands, divisor, 0, out.size)
         return
+    # `fold_into` knows only arithmetic, and bits need neither widening nor a divisor.
     if op in BITWISE_UFUNCS:
         BITWISE_UFUNCS[op](left, right, out=out)
         return

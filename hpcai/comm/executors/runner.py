@@ -63,7 +63,7 @@ CODED_DIGEST = 0x636F_6465_645F_5F5F
 def call_of(kind: str, x: Array, op: str, root: int, size: int) -> Call:
     """Return the parameters on which the schedule of a collective of `size` ranks depends."""
     # 16-bit floats are folded as f32 so that they are rounded once. Two ranks make a single fold,
-    # which rounds once anyway.
+    # which rounds once anyway. A call without an operation only copies.
     widens = bool(op) and size > 2 and accumulation_dtype(x.dtype) != x.dtype
     divisor = size if op == "mean" else 1
     call = Call(kind, x.size, x.itemsize, widens, divisor)
@@ -109,6 +109,7 @@ class Runner:
         self._shape = table.WorldShape.of(self.layout)
         self._eager_bytes = 0
         # Only a ring of two ranks sends halves, which `choose` uses to stay below the eager limit.
+        # `eager_bytes` is collective, and ranks that share memory make their runners alone.
         if memory is None and layout.size == 2:
             self._eager_bytes = links.eager_bytes(transport)
         self.why_python = native_executor.why_not(transport)
@@ -116,8 +117,8 @@ class Runner:
         if self.node_transport is not None and self.memory is None:
             self.why_python = self.why_python or "the ranks of this node share no memory"
         has_two_levels = memory is None and self.layout.largest > 1
-        # Overlap changes the steps of a schedule, and only the native executor can run those. So it
-        # is used only if all ranks have that executor.
+        # Overlap changes the steps of a schedule, and only the native executor can run those. So
+        # all ranks must have the same executor; `_execute` checks that it is the native one.
         self._overlaps = has_two_levels and transport.agree((int(not self.why_python),))
         self.executor: NativeExecutor | PythonExecutor
         if isinstance(transport, MpiTransport) and not self.why_python:
@@ -211,9 +212,10 @@ class Runner:
         if algorithm == "auto":
             algorithm = self.choose(call)
         if algorithm == "mpi" and op == "prod" and x.dtype.kind == "c":
-            # a library may round a * b and b * a differently, so that ranks would get different
-            # bytes
+            # mpi/reductions.py passes complex numbers as pairs of reals, which suits only sums. And
+            # MPI's own complex product may round a * b and b * a differently on two ranks.
             algorithm = "ring"
+        # Not every `library_allreduce` has these operations: that of mpi/survivors.py would sum.
         if algorithm == "mpi" and op in checks.BIT_OPERATIONS:
             algorithm = "ring"
         if source is not None and algorithm == "mpi":  # which is called in place
@@ -240,6 +242,8 @@ class Runner:
         whole = Call(call.kind, sum(call.lengths), F32.itemsize)
         # The links must know whether it is a ring, as the exchange of two nodes is.
         is_ring = len(self.layout.nodes) == 2
+        # On more nodes records take rounds with far peers. Plain f32 is a ring only if every array
+        # takes one, since TCP connections join only neighbors.
         if call.is_exact and not is_ring:
             is_ring = all(
                 self._choose_f32(length) == "hierarchical" for length in set(call.lengths)
@@ -350,6 +354,7 @@ class Runner:
         plan = self._plans.get(plan_digest)
         # Each rank builds and drops its plans alone, so nothing in here may be collective.
         if plan is None:
+            # A Python executor, such as the codec's, moves no message during a node's step.
             overlaps = executor.native is not None and self._overlaps and call.kind in OVERLAPPED
             pacing = (way.pacing or self.pacing)._replace(overlaps=overlaps)
             schedule = self.schedule(call, algorithm, pacing)
@@ -381,6 +386,7 @@ class Runner:
         if isinstance(call, CompressedCall):
             way = f"wire format {call.form}, {over}"
             self._log.call(call.kind, "mean", F32, sum(call.lengths) * F32.itemsize, way)
+        # A bare comparison, as in a barrier, has no algorithm or bytes to report.
         elif call.kind != "agree":
             way = "MPI_Allreduce" if algorithm == "mpi" else f"algorithm {algorithm}, {over}"
             self._log.call(call.kind, op, dtype, call.array.nbytes, way)
@@ -391,8 +397,8 @@ def run_library(transport: Transport, x: Array, op: str) -> None:
 
     The library may add in another order on each rank, and so produce different NaNs.
     """
-    # A program may have set its processor to flush subnormal numbers, which must not change a sum.
     assert isinstance(transport, MpiTransport)
+    # A program may have set its processor to flush subnormal numbers, which must not change a sum.
     native.in_default_float_mode(transport.library_allreduce, x, op)
     # For "max" and "min" floats travel as integers, which give equal NaNs (mpi/reductions.py).
     if op in ("sum", "mean", "prod") and x.dtype.kind not in "iu":
@@ -411,6 +417,7 @@ def built_by(algorithm: Callable[..., None], *arguments: Any) -> Build:
     def build(runner: Runner) -> Schedule:
         builder = Builder(runner.pacing)
         algorithm(builder, runner.layout, runner.transport.rank, *arguments)
+        # A `reduce` that must widen takes an all-reduce instead (calls/rooted_calls.py).
         return builder.finish(widens=False)
 
     return build

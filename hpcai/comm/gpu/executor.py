@@ -153,6 +153,7 @@ class GpuExecutor:
         staging = self._staging
         x = self._scratch[0]  # tells the launches the array library
         buffers = arrays[ARRAY], x, *arrays[1:]
+        # A call without error feedback has no residual, which the kernels get as a null pointer.
         bases = [0 if buffer is None else address(buffer) for buffer in buffers]
         schedule, dtype, op, _ = program.routine
         fold_dtype = program.routine.fold_dtype
@@ -186,6 +187,7 @@ class GpuExecutor:
                     if self._idle_events:
                         event = self._idle_events.pop()
                     else:
+                        # It is only waited for, and an event without a timestamp costs less.
                         event = xp.cuda.Event(disable_timing=True)
                     events.append(event)
                     event.record()
@@ -199,11 +201,13 @@ class GpuExecutor:
                     )
                 case Code(values, table, terms, records, divisor):
                     # The table lies on the GPU, so the host counts the blocks by their records.
+                    # Decoding writes none, but each of its terms has one for every block.
                     blocks = (records or terms[0]).nbytes // wire.record_bytes(schedule.form)
                     operands = schedule.form, table, blocks, bases[SCRATCH], at(values)
                     if records is None:
                         kernels.code_wire("decode", *operands, divisor)
                     else:
+                        # cupy would pass a Python int as 64 bits, but the kernel's key has 32.
                         kernels.code_wire(
                             "encode", *operands, bases[ARRAY], at(records), np.uint32(key)
                         )
@@ -212,6 +216,7 @@ class GpuExecutor:
                     self._nccl.exchange(messages, buffers)
                 case Download(sends, follows_event):
                     sources = [(at(send.span), send.span.nbytes) for send in sends]
+                    # Bytes that a kernel has just written may be copied only after its event.
                     event = events[0] if follows_event else None
                     downloaded.extend(staging.download(sources, event, activity))
                     if follows_event:

@@ -110,6 +110,7 @@ class NodeGpus:
         The ranks have published their locations before they compared the call (`lie_alike`), so the
         hosts need not meet here.
         """
+        # A kernel finds the other ranks' arrays at this rank's location, so all must lie alike.
         location = self.peers.own_location(base) if self.lie_alike else None
         if location is None:
             for span in spans:

@@ -125,6 +125,7 @@ class TcpConnections:
 
     def __init__(self, sockets: Sequence[socket.socket], has_zero_copy: bool):
         names = {address: name for name, address in host.ipv4_interfaces().items()}
+        # The name serves only reports, so an address that is not listed must not be an error.
         self.interface = names.get(sockets[0].getsockname()[0], "lo") if sockets else ""
         self.has_zero_copy = has_zero_copy
         for connection in sockets:
@@ -165,6 +166,8 @@ def connect(transport: Transport, rail: Rail | None) -> TcpConnections | None:
         local = host.this_process(listener.getsockname()[1] if listener else 0)
         offered = local if allowed is None else local._replace(addresses=tuple(allowed.values()))
         is_interface_named = bool(os.environ.get(interfaces.GIVEN))
+        # Only a rank that must listen needs the interface, and only a name that the user gave
+        # deserves a notice.
         lacks_interface = rail is not None and allowed == {} and is_interface_named
         allows_zero_copy = os.environ.get("HPCAI_ZERO_COPY") != "0"
         local_terms = Terms(
@@ -328,6 +331,7 @@ def _accept(
             peer, _ = listener.accept()
             with contextlib.ExitStack() as attempt, contextlib.suppress(OSError):
                 attempt.enter_context(peer).settimeout(HELLO_S)
+                # In constant time, so that a stranger cannot guess the hello byte by byte.
                 if hmac.compare_digest(keyed.receive(peer, keyed.DIGEST_BYTES, HELLO_S), hello):
                     peer.sendall(keyed.digest(key, hello))
                     opened.push(attempt.pop_all())  # `opened` now owns the socket

@@ -62,7 +62,7 @@ def can_compress(runs: Iterable[Array], xp: Any, is_wire: bool) -> bool:
 def _aligned_zeros(xp: Any, length: int, dtype: np.dtype) -> Array:
     """Return zeros that begin at a cache line, so that no vector of a kernel straddles two."""
     if xp is not np:
-        zeros: Array = xp.zeros(length, dtype)
+        zeros: Array = xp.zeros(length, dtype)  # cupy aligns every allocation
         return zeros
     # np.zeros leaves the pages unwritten, so the shares of other ranks take no memory.
     zeros = np.zeros(length + CACHE_LINE // dtype.itemsize, dtype)
@@ -117,6 +117,7 @@ class BucketPart:
                 owned = owner_chunk(layout, x.size, comm.rank)
                 # A view would keep the array of full length alive.
                 self.state = self.state._replace(owed=self.state.owed[owned].copy())
+            # Without shares this rank encodes its own gradient, and needs the whole residual.
             if self.feedback and (shares := self._encoded_shares(layout, comm.rank)):
                 held = tuple((share.start, share.stop) for share in shares)
                 length = sum(stop - start for start, stop in held)
@@ -129,6 +130,7 @@ class BucketPart:
     @property
     def owner_residual(self) -> Array | None:
         """This rank's residual as the owner of a chunk (see `by_scatter`), or None."""
+        # Without error feedback the state's `owed` stays zero, and is not worth saving.
         if self.residual is not None and isinstance(self.state, ScatterState):
             return self.state.owed
         return None
@@ -168,6 +170,7 @@ class BucketPart:
         if not shares:
             yield "memory", ResidualSpan(0, self.residual, layout.size)
         owned = owner_chunk(layout, self.size, rank)
+        # A rank may own no element, as in a part that is shorter than the number of ranks.
         if self.owner_residual is not None and owned.start < owned.stop:
             owed = by_node.residual_of(owned, self.owner_residual)
             yield "owed", ResidualSpan(owned.start, owed, 1)
@@ -235,6 +238,7 @@ class BucketReducer:
                 host the rest takes no memory anyway, since its pages stay unwritten.
         """
         first = self.parts[0]
+        # Only a wire format takes runs, and such a bucket has one part.
         if runs and first.call:
             first.call = replace(first.call, runs=runs)
             # x has only the packed arrays. A stand-in gives the full length, and takes no memory.
@@ -277,12 +281,14 @@ class BucketReducer:
                 self._reduce_with_exempt(x, comm, uncoded)
             else:
                 self._reduce_parts(x, comm, apart, uncoded)
-        # A step of the warm-up runs no codec, so it has not made those checks.
+        # On a GPU those checks cost launches and an all-reduce between the hosts. A step of the
+        # warm-up runs no codec, so it has not made them.
         if namespace(x) is not np and self.steps >= self.warmup:
             self._last_layout = layout
         self.steps += 1
         # Finite values can overflow in a codec such as a cast to f16; MAX_CODED rules that out for
-        # wire formats. The mean is equal on all ranks, so they decide alike without a vote.
+        # wire formats. With `is_finite` None, an infinite mean may come from the gradients. The
+        # mean is equal on all ranks, so they decide alike without a vote.
         if is_finite and not self.is_wire and not math.isfinite(largest_magnitude(x)):
             self.init(x, comm=comm)  # on all ranks; the residuals may have overflowed too
             if comm.rank == 0 and not self._has_warned:
@@ -345,6 +351,7 @@ class BucketReducer:
                 mean, _, part.state = reduce_with_residual(
                     part.reducer, values, part.residual, comm, part.state
                 )
+            # A reducer may work in place, and then needs no copy.
             if mean is not values:
                 values[:] = mean
 
@@ -386,8 +393,9 @@ class BucketReducer:
                 continue
             total = part.residual
             match [span for _, span in part.residuals(layout, comm.rank)]:
+                # Without an owner's residual, two spans are two shares of the node's.
                 case [own, owed] if part.owner_residual is not None:
-                    total = own.values.copy()
+                    total = own.values.copy()  # the sum below must not change the residual
                     owned = total[owed.start - own.start :][: owed.values.size]
                     # An owner's residual belongs to the mean; as one rank's, it is P times that.
                     owned += np.float32(comm.size) * owed.values
@@ -414,6 +422,7 @@ class BucketReducer:
 
         Not collective. `xp` is the array library that the codecs take.
         """
+        # No reduction has been recorded yet, so nothing has left the node.
         if not self.cost.count:
             return 0.0
         sent_bytes = 0.0
@@ -476,6 +485,7 @@ def _log_codec(part: BucketPart, values: Array, comm: Any) -> None:
 
     The communicator sees only plain collectives of such a codec, and so cannot name it.
     """
+    # A user's own collectives have no log, and a single rank sends nothing.
     if isinstance(comm, Communicator) and comm.size > 1:
         feedback = " with error feedback" if part.feedback else ""
         way = f"reducer {part.reducer.name}{feedback}"
@@ -516,4 +526,5 @@ def with_counters(state: State, saved: Any) -> State:
         ]
         # JSON has turned named tuples into lists, but reducers read their fields by name.
         return type(state)(*children) if hasattr(state, "_fields") else tuple(children)
+    # Only integers are counters. The None that stands for an array must not replace the array.
     return saved if type(state) is type(saved) is int else state

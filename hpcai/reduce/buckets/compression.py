@@ -71,6 +71,7 @@ def _bucket_reducer(
         slot for slot in layout.slots if bucket.start <= slot.start and slot.stop <= bucket.stop
     ]
     codecs = {slot: compression.codec_of(slot.name) for slot in slots}
+    # Only sharded gradients take a reduce-scatter, which is what exempt slots make possible.
     exempt = _exempt_slots(codecs) if compression.is_sharded else []
     groups = [(codec, list(members)) for codec, members in groupby(slots, codecs.__getitem__)]
     # One part for the whole bucket, since only then can it take a reduce-scatter.
@@ -87,6 +88,7 @@ def _bucket_reducer(
             # reducer gets no error feedback, since the part keeps the residual itself.
             places = [(slot.start - start, slot.shape) for slot in members]
             reducer = by_name(codec, ranks, places=places, seed=compression.seed, feedback=False)
+        # An exact mean drops nothing, and stochastic rounding has no bias to correct.
         feedback = compression.error_feedback and codec not in WITHOUT_RESIDUAL
         where = slice(start - bucket.start, stop - bucket.start)
         parts.append(BucketPart(where, reducer, feedback))
@@ -114,4 +116,5 @@ def _exempt_slots(codecs: dict[Slot, str | Codec]) -> list[Slot]:
     are_few = 2 * sum(prod(slot.shape) for slot in exempt) < sum(
         prod(slot.shape) for slot in codecs
     )
+    # One reduce-scatter has one codec, and only wire formats have a reduce-scatter.
     return exempt if are_few and len(others) == 1 and others <= BITS.keys() else []

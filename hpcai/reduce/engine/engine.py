@@ -89,6 +89,7 @@ def checked_codec(compress: Any, seed: int = 0) -> str | Codec:
             f"{short_repr(compress)}"
         )
     try:
+        # "auto" is not in the table of codecs, and a Codec has checked its own arguments.
         if isinstance(compress, str) and compress != "auto":
             by_name(compress, ranks=1, seed=seed)  # built only to validate the name and the seed
     except (UsageError, ValueError) as error:
@@ -106,6 +107,7 @@ def _trial_specs(specs: Sequence[GradientSpec], n: int) -> list[GradientSpec]:
     taken = []
     for spec in specs:
         length = n if spec is specs[-1] else min(n, prod(spec.shape))
+        # The arrays beyond n would be empty, and are left out.
         if length:
             taken.append(spec._replace(shape=(length,)))
         n -= length
@@ -131,6 +133,7 @@ class GradientEngine:
     def __init__(
         self, compress: str | Codec, shortest: int = 0, check_finite: bool = True, **counts: Any
     ):
+        # A string such as "false" would count as True.
         if not isinstance(check_finite, bool):
             raise UsageError(
                 f"check_finite: expected True or False, got {short_repr(check_finite)}"
@@ -155,7 +158,8 @@ class GradientEngine:
         self.groups: dict[Hashable, GradientGroup] = {}
         self.restored = replace(state, residuals=dict(state.residuals))
         # Counters and factors belong to one codec and one cut into buckets. A residual is gradient
-        # that has not been applied yet, so it stays valid under any settings.
+        # that has not been applied yet, so it stays valid under any settings. A state that does not
+        # record its settings is trusted.
         if state.settings not in (None, self.settings):
             self.restored = EngineState(shapes=state.shapes, residuals=self.restored.residuals)
 
@@ -181,12 +185,15 @@ class GradientEngine:
         """Return the codec. Collective the first time that "auto" meets several nodes."""
         if self._compress != "auto":
             return self._compress
-        # On one node no byte crosses the network, so a codec would only cost time.
+        # On one node no byte crosses the network, so a codec would only cost time. A group without
+        # arrays has nothing to time, and leaves the choice to the next.
         if len(comm.layout.nodes) == 1 or not specs:
             return "none"
         # The trial makes the calls of a real step, on the same kind of memory; a bare all-reduce
-        # would miss the packing and the search for NaN. Its gradient is one array, of one dtype.
+        # would miss the packing and the search for NaN. This `symmetric_empty` gives host memory,
+        # and the DDP hook sets `is_symmetric` on GPUs too.
         allocate = comm.symmetric_empty if caller.is_symmetric and xp is np else xp.empty
+        # The trial's gradient is one array, so the longest array's dtype stands for all.
         dtype = max(specs, key=lambda spec: prod(spec.shape)).dtype
         alike = [spec._replace(dtype=dtype, on_gpu=xp is not np) for spec in specs]
 
@@ -238,7 +245,8 @@ class GradientEngine:
 
         codec = self._codec(specs, comm, xp, caller)
         group = self._new_group(codec, specs, comm, xp)
-        # Arrays in a codec's state are saved as equal on all ranks, which a user's need not be.
+        # Arrays in a codec's state are saved as equal on all ranks. PowerSGD's are, but those of a
+        # user's Codec need not be.
         if isinstance(codec, Codec) and any(reducer.shared_arrays() for reducer in group.reducers):
             raise UsageError(
                 f"compress: expected None or integers as the state of {codec.name}, got arrays; "
@@ -252,6 +260,7 @@ class GradientEngine:
         # Buckets are numbered through all groups, in the order in which the groups were added.
         state = self.restored
         for number, reducer in enumerate(group.reducers, len(self._reducers())):
+            # A fresh state, or one with fewer buckets, leaves this reducer at step 0.
             if number < len(state.counters):
                 reducer.load_counters(state.counters[number])
             # A state that was converted from one for each parameter has PowerSGD's factors under
@@ -273,7 +282,8 @@ class GradientEngine:
         """Return this rank's state. Its residuals may be views, which the next mean changes."""
         restored = self.restored
         has_state = any(group.has_state for group in self.groups.values())
-        # Without a codec there is nothing to save, not even the settings.
+        # Without a codec there is nothing to save, not even the settings. But a restored state that
+        # no group has taken must survive, and so must a choice of "none" by "auto".
         if not (has_state or restored.residuals or restored.choice or restored.counters):
             return EngineState()
         reducers = self._reducers()
@@ -293,5 +303,6 @@ class GradientEngine:
             state.shapes |= {spec.name: list(spec.shape) for spec in group.specs}
         for number, reducer in enumerate(reducers):
             for index, array in enumerate(reducer.shared_arrays()):
+                # `flatten` copies, so that the next mean does not change the saved factors.
                 state.shared[f"{number}.{index}"] = to_host(array).flatten()
         return state
