@@ -62,7 +62,7 @@ def test_a_count_that_may_be_one_is_written_by_the_function_that_knows_the_singu
         "backends.py: {name} and runs",
         "program.py: {world.size} ranks",
         "finding.py: {len(names)} checkpoints",
-        "job.py: {launched.size} ranks",
+        "start.py: {launched.size} ranks",
         "finding.py: {len(failures)} checkpoints",
         "safe_files.py: {len(members)} files",
         "featurize.py: {width} features",

@@ -286,6 +286,7 @@ class Saver:
 
         def clean_up() -> bool:
             try_or_warn(store.discard)
+            # The scan finds the last good and the best checkpoint. `has` reads the store itself.
             try_or_warn(retention.scan)
             # Only after a recovery is a checkpoint of this name known to hold the present state.
             return recovered and retention.has(name)

@@ -228,7 +228,10 @@ def build_joined(
 
     Each array is reduced where it lies, so it needs neither packing nor a comparison of its own.
 
-    choose: returns the algorithm for a length.
+    Args:
+        layout: has several nodes. A single node sums a list in shared memory, without a schedule.
+        choose: returns the algorithm for a length. It is never SHORT, since the shared opening
+            carries no array, and never "mpi", which has no steps.
     """
     builder = Builder(pacing)
     opening.agree(builder, Place(layout, rank))

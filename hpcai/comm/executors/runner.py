@@ -70,6 +70,7 @@ def call_of(kind: str, x: Array, op: str, root: int, size: int) -> Call:
     if kind in checks.REDUCING:
         # A maximum or a minimum is one of the inputs, so rounding it to 16 bits changes nothing.
         is_exact = op in ("max", "min")
+        # These calls have no root. In its place MAY_ROUND lets partial sums travel as 16 bits.
         return call._replace(may_round=widens and (root == MAY_ROUND or is_exact))
     return call._replace(root=int(root))
 

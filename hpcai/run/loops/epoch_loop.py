@@ -117,6 +117,8 @@ class EpochLoop:
         self.record = record
         self.items = items
         self.caller = caller  # for warnings
+        # The program's numbers before the first epoch, such as a best loss. If an epoch changes one
+        # that is not tracked, a resume would reset it, so the run warns.
         self.numbers = CarriedNumbers(caller)
         self.done: int = data["done"]
         self.loops: list[LoopRecord] = []

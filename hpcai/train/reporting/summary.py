@@ -308,7 +308,7 @@ def _compressed(replica: Replica, reducers: Sequence[Any]) -> dict[str, str]:
     if kinds:
         transport = "shared memory" if dp.shares_memory else "messages"
         transport = dp.dispatch.device.paths if on_gpu else transport
-        found = route.Route(" and ".join(dict.fromkeys(kinds)), transport)
+        found = route.CallRoute(" and ".join(dict.fromkeys(kinds)), transport)
         return {"collective": "allreduce", "wire_format": codec, **found._asdict()}
     sums = [call for call in reducer.cost.reductions if hasattr(call, "length")]
     kind, length, dtype, *_ = max(sums, key=lambda call: call.length)
