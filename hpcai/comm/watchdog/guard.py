@@ -334,7 +334,7 @@ class CallGuard:
     def shut(self, reason: str) -> None:
         """Refuse all calls from now on, for this reason."""
         self.closed = self.inside = reason
-        self._open_fast_path()  # which shuts it, now that `closed` is set
+        self._shut_fast_path()
 
 
 _guards: weakref.WeakSet[CallGuard] = weakref.WeakSet()

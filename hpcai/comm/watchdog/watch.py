@@ -257,7 +257,8 @@ class Watch:
         """
         calls = [[comm.path, comm.calls] for comm in list(self.family)]
         neighbors = {(self.rank - 1) % self.size, (self.rank + 1) % self.size}
-        for rank in neighbors:  # also those that have ended, which may wait for a receive
+        # Also those whose program has ended: their exit waits until their sends are received.
+        for rank in neighbors:
             process = self.processes[rank]
             # Only the two likeliest, since each unreachable address delays the exit by CONNECT_S.
             for address in self._addresses(process)[:2]:

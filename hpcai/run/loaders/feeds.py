@@ -95,9 +95,10 @@ class BatchFeed(ABC):
         return ((batch, True) for batch in self.loader)
 
     def check_resumable(self, is_tracked: bool) -> None:
-        """Warn of what training on this feed loses. `is_tracked`: whether the loader is.
+        """Warn of what training on this feed loses, or raise UsageError if a resume would be wrong.
 
         It is apart from the constructor, since an evaluation has no position to lose.
+        `is_tracked`: whether the program tracks the loader, which then restores its own position.
         """
         return
 
