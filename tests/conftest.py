@@ -10,7 +10,6 @@ from __future__ import annotations
 import functools
 import gc
 import importlib
-import json
 import logging
 import os
 import re
@@ -113,12 +112,11 @@ def pytest_sessionfinish(session):
         reports = session.config.pluginmanager.getplugin("terminalreporter").stats
         summary = {kind: len(reports.get(kind, ())) for kind in ("passed", "skipped", "failed")}
         files = {session.config.rootpath / report.fspath for report in reports.get("passed", ())}
-        versions = record.versions_in_use(files)
+        versions = record.versions_in_use("".join(map(Path.read_text, files))) if files else []
         for report in reports.get("passed", ()):  # of what a test ran in another environment
             properties = report.user_properties
             versions += [value for key, value in properties if key in ("version", "verdict")]
-        with open(SUMMARIES, "a") as file:
-            print(json.dumps(summary | {"versions": versions}), file=file)
+        record.summarize(SUMMARIES, versions, **summary)
 
 
 @pytest.hookimpl(tryfirst=True)

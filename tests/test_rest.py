@@ -1,7 +1,6 @@
 """The order in which `make rest` runs its rows, what it records, and the check of that record."""
 
 import os
-import platform
 import re
 import signal
 import subprocess
@@ -10,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import command, record, rest
+from tests.support import command, record, release_check, rest, stale
 from tests.support.record import Row
 
 PASSES = "def test_it(): ...\n"
@@ -19,24 +18,32 @@ A, B, C = FILES = [f"tests/{package}/test_it.py" for package in "abc"]
 MAKEFILE = """
 good:
 \ttrue
+
+notes:
+\t$(OTHER_PYTHON) -m tests.support.record
+
 bad:
 \tfalse
+
 endless:
 \tsh -c 'echo $$$$ > build/pid; exec sleep 600'
+
 interrupts:
 \tsh -c 'echo $$$$ > build/pid; kill -INT $(QUEUE); exec sleep 600'
 """
 
 
 class Project:
-    """A repository with three test files and four parts."""
+    """A repository with three test files and five parts."""
 
     def __init__(self, root):
         self.root = root
         self.git("init -q")
-        parts = "PARTS := good bad \\\n endless interrupts\n"
-        self.edit({"Makefile": MAKEFILE, "tests/support/release.mk": parts})
+        parts = "PARTS := good notes bad \\\n endless interrupts\n"
+        self.edit({"Makefile": f"include {record.PARTS_FILE}"})
+        self.edit({record.PARTS_FILE: parts + MAKEFILE})
         self.edit({record.RECORD: "head\n", ".gitignore": "build\n__pycache__\n"})
+        self.edit({f"hpcai/{package}/__init__.py": "" for package in "abc"})
         self.first = self.commit(dict.fromkeys(FILES, PASSES))
 
     def git(self, words):
@@ -110,7 +117,6 @@ def test_the_queue_goes_on_after_a_failure_which_keeps_the_last_green_commit(pro
     bad, good = project.rows()["bad"], project.rows()["good"]
     assert bad == Row("bad", "0123abcd", 7, failed=project.first)
     assert (good.commit, good.failed) == (project.first, "")
-    assert f"Python {platform.python_version()}" in good.versions
     assert capsys.readouterr().out.endswith(
         "1 passed, 0 skipped, 1 failed, 0 left for later\nFAILED bad\n"
     )
@@ -185,20 +191,70 @@ def test_a_file_runs_alone_and_on_ranks_and_its_tests_are_counted(project, monke
     assert project.rows()[A].failed == project.rows()[B].failed == commit
 
 
-def test_the_check_names_what_has_not_passed_since_the_release(project, capsys):
-    later = project.commit({"notes": ""})
-    project.note(*(Row(name, later) for name in project.rows()))
-    assert record.check(project.first, project.root) == 0
+def test_the_check_names_what_does_not_count(project, capsys):
+    project.note(*(Row(name, project.first) for name in project.rows()))
+    assert release_check.check(project.root) == 0
     capsys.readouterr()
 
-    project.note(Row(A, project.first), Row(B, later, failed=later), Row("bad"))
-    assert record.check(project.first, project.root) == 1
+    later = project.commit({"hpcai/a/new.py": ""})
+    project.note(*(Row(name, later) for name in ("notes", "endless")))
+    project.note(Row(B, later, failed=later), Row("bad"), Row("interrupts", "0123abcd"))
+    assert release_check.check(project.root) == 1
     assert capsys.readouterr().out.splitlines() == [
-        f"{A}: last passed on {project.first}",
+        f"{A}: stale, since hpcai/a/new.py has changed after {project.first}",
         f"{B}: failed on {later}",
+        f"good: stale, since hpcai/a/new.py has changed after {project.first}",
         "bad: has never passed",
-        f"4 of 7 rows have passed since {project.first}. Run `make rest`.",
+        "interrupts: passed on 0123abcd, which this clone's history lacks",
+        "3 of 8 rows count, and 2 of these passed after the last change of any package. "
+        "Run `make rest`.",
     ]
+
+
+@pytest.mark.parametrize(
+    "path, names",
+    [
+        (A, [A]),
+        ("tests/a/helper.py", [A]),
+        ("tests/support/b/helper.py", [B]),
+        ("hpcai/c/deep/new.py", [C, "tests/test_pages.py", "good"]),
+        ("hpcai/comm/ring.py", ["tests/test_pages.py", "good", "fuzz"]),
+        ("tests/comm/calls/test_fuzz.py", ["fuzz"]),
+        ("kernels/cpu/node/node.cpp", [*FILES, "tests/test_pages.py", "good", "fuzz"]),
+        ("README.md", ["tests/test_pages.py"]),
+        ("kernels/README.md", []),
+        ("CHANGELOG.md", []),
+    ],
+)
+def test_a_change_makes_the_rows_stale_that_test_it(project, path, names):
+    rows = [Row(name, project.first) for name in (*FILES, "tests/test_pages.py", "good", "fuzz")]
+    assert [row.name for row in rows if stale.first_change(row, [path], project.root)] == names
+
+
+def test_a_part_is_stale_after_a_change_of_its_own_rule(project):
+    text = (project.root / record.PARTS_FILE).read_text()
+    project.edit({record.PARTS_FILE: text.replace("false", "true").replace("good:", "# A\ngood:")})
+    changes = stale.changes_since(project.first, project.root)
+    assert stale.first_change(Row("bad", project.first), changes, project.root)
+    assert not stale.first_change(Row("good", project.first), changes, project.root)
+
+
+def test_the_subjects_of_the_parts_exist():
+    assert stale.SUBJECTS_OF_PARTS.keys() <= {row.name for row in record.read()}
+    paths = " ".join(stale.SUBJECTS_OF_PARTS.values()).split()
+    assert [path for path in paths if not (record.ROOT / path).exists()] == []
+
+
+def test_a_part_records_only_the_versions_of_its_own_environment(
+    project, tmp_path_factory, monkeypatch
+):
+    site = tmp_path_factory.mktemp("site")
+    (site / "numba-0.1.dist-info").mkdir()
+    (site / "numba-0.1.dist-info/METADATA").write_text("Name: numba\nVersion: 0.1\n")
+    monkeypatch.setenv("OTHER_PYTHON", f"PYTHONPATH={site}:{record.ROOT} {sys.executable} -P")
+    assert project.run("good", "notes") == 0
+    assert project.rows()["good"].versions == ""
+    assert project.rows()["notes"].versions.endswith(", numba 0.1")
 
 
 def test_only_versions_with_passed_tests_count_as_tested():

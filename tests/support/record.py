@@ -1,8 +1,9 @@
 """The record: on which commit each test file and each part of release.mk last passed.
 
-    python -m tests.support.record RELEASE    lists what has not passed since that commit
+It is a state, and git has its history. `make rest` writes it. Each pytest tells `make rest` the
+versions that it ran with. A part without pytest does so by this line, in its own environment:
 
-It is a state, and git has its history. `make rest` writes it.
+    python -m tests.support.record [FRAMEWORK ...]
 """
 
 from __future__ import annotations
@@ -11,6 +12,8 @@ import contextlib
 import dataclasses
 import fcntl
 import importlib.metadata
+import json
+import os
 import platform
 import re
 import subprocess
@@ -20,6 +23,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 RECORD = "tests/record.tsv"
+PARTS_FILE = "tests/support/release.mk"
 
 PACKAGES = ("mpi4py", "numpy", "numba")
 FRAMEWORKS = ("torch", "lightning", "transformers", "jax")
@@ -86,7 +90,7 @@ def read(root: Path = ROOT) -> list[Row]:
         stored[name] = Row(name, commit, *counts, versions, failed)
 
     files = sorted(str(path.relative_to(root)) for path in root.glob("tests/**/test_*.py"))
-    makefile = (root / "tests/support/release.mk").read_text().replace("\\\n", "")
+    makefile = (root / PARTS_FILE).read_text().replace("\\\n", "")
     (parts,) = re.findall(r"^PARTS := (.*)", makefile, re.MULTILINE)
     return [stored.get(name, Row(name)) for name in (*files, *parts.split())]
 
@@ -104,9 +108,8 @@ def write(row: Row, root: Path = ROOT) -> None:
         draft.replace(root / RECORD)
 
 
-def versions_in_use(test_files: Iterable[Path] = ()) -> list[str]:
-    """Return this process's versions of Python, MPI, PACKAGES and the FRAMEWORKS that tests name."""
-    text = "".join(path.read_text() for path in test_files)
+def versions_in_use(text: str) -> list[str]:
+    """Return this process's versions of Python, MPI, PACKAGES and the FRAMEWORKS that a text names."""
     mpi = subprocess.run([sys.executable, "-c", PRINT_MPI], capture_output=True, text=True)
     versions = [f"Python {platform.python_version()}", *mpi.stdout.splitlines()]
     for package in (*PACKAGES, *(name for name in FRAMEWORKS if name in text)):
@@ -138,30 +141,14 @@ def verdicts(row: Row) -> dict[str, str]:
     return {software: verdict for software, _, verdict in parts if verdict}
 
 
-def check(release: str, root: Path = ROOT) -> int:
-    """Print what has not passed since a release, and return the exit code."""
-    if not git(root, "rev-parse", "--verify", "--quiet", f"{release}^{{commit}}"):
-        sys.exit(f"expected the commit of a release, got {release}. Fetch the whole history.")
-    since = tuple(git(root, "rev-list", f"{release}..HEAD"))
-    rows = read(root)
-    missing = 0
-    for row in rows:
-        if row.failed:
-            reason = f"failed on {row.failed}"
-        elif not row.commit:
-            reason = "has never passed"
-        elif not any(commit.startswith(row.commit) for commit in since):
-            reason = f"last passed on {row.commit}"
-        else:
-            if row.was_skipped:
-                print(f"{row.name}: all its tests were skipped; see that a part runs them")
-            continue
-        missing += 1
-        print(f"{row.name}: {reason}")
-    advice = " Run `make rest`." if missing else ""
-    print(f"{len(rows) - missing} of {len(rows)} rows have passed since {release}.{advice}")
-    return 1 if missing else 0
+def summarize(
+    path: str, versions: list[str], passed: int = 0, skipped: int = 0, failed: int = 0
+) -> None:
+    """Add a line to the file in which `make rest` learns what ran."""
+    summary = {"passed": passed, "skipped": skipped, "failed": failed, "versions": versions}
+    with open(path, "a") as file:
+        print(json.dumps(summary), file=file)
 
 
-if __name__ == "__main__":
-    sys.exit(check(sys.argv[1]) if len(sys.argv) == 2 else __doc__)
+if __name__ == "__main__" and "TEST_SUMMARIES" in os.environ:
+    summarize(os.environ["TEST_SUMMARIES"], versions_in_use(" ".join(sys.argv[1:])))

@@ -9,11 +9,16 @@ FUZZ ?= 1:1000 2:9500 3:6500 4:4800 5:3900 6:3200 7:2700 8:2400  # ranks and col
 KILLS ?= 300
 TORTURE = python -m tests.support.torture --seed $(SEED)
 
-LAST_RELEASES ?= 42cc7e9b 55a0848f
-RELEASES ?= 6dc55cda $(LAST_RELEASES)
+# A part without pytest tells the record its versions by this line, in the environment in which it ran.
+NOTE_VERSIONS = python -m tests.support.record
+
+LAST_RELEASES ?= 55a0848f 40a3314d
+RELEASES ?= 42cc7e9b $(LAST_RELEASES)
+FAMILY_RELEASES ?= 6dc55cda $(RELEASES)
 
 # Each is a row of tests/record.tsv.
-PARTS := last-release-programs last-release-family last-release-pages mpi-layouts intel-test ucx-test lowest-test newest-test oldest-python newest-python \
+PARTS := last-release-programs last-release-family last-release-pages last-release-sentences \
+    mpi-layouts intel-test ucx-test lowest-test newest-test oldest-python newest-python \
     compilers asan tsan volta-test numba-cuda-test gpu-histories cudnn-test cuda-install-test resolve-test torch-versions \
     older-frameworks stock-programs fsdp-packages zoo zoo-resumes resume-checks requeued-programs slurm-24 torch-suite deepspeed-test oracle-test big fuzz fuzz-inputs dist \
     with-openmpi-launches with-openmpi-many-hosts with-openmpi-serve-torture \
@@ -29,25 +34,32 @@ SANITIZED = LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-
     torture torture-kills torture-freezes torture-strategies torture-histories \
     zoo-install coverage mutants mutants-kernels mutants-cuda
 
-release-check:  ## what has not passed since the last release, by tests/record.tsv
-	@$(PYTHON) -m tests.support.record $(lastword $(LAST_RELEASES))
+release-check: $(VENV)/test-$(MPI)  ## the rows of tests/record.tsv that are red or stale
+	@python -m tests.support.release_check
 
 with-openmpi-%: $(VENV)/frameworks openmpi-install
 	+$(OPEN_MPI) $*
 
-last-release: last-release-programs last-release-family last-release-pages
+last-release: last-release-programs last-release-family last-release-pages last-release-sentences
 
-# PyTorch programs and scripts: run, stopped and resumed on LAST_RELEASES and on this tree (PROGRAMS="loop-* script-*", TREE=FOLDER).
-last-release-programs: $(VENV)/frameworks $(LAST_RELEASES:%=build/release-%/site)
-	python -m tests.support.programs $(LAST_RELEASES:%=--release build/release-%/site) $(TREE:%=--tree %) $(PROGRAMS:%='%')
+# PyTorch programs and scripts: run, stopped and resumed on RELEASES and on this tree (PROGRAMS="loop-* script-*", TREE=FOLDER).
+last-release-programs: $(VENV)/frameworks $(RELEASES:%=build/release-%/site)
+	python -m tests.support.programs $(RELEASES:%=--release build/release-%/site) $(TREE:%=--tree %) $(PROGRAMS:%='%')
+	$(NOTE_VERSIONS) torch lightning transformers
 
-# Small files and own models, trained and resumed on RELEASES and on this tree (MEMBERS="fill-* own-*", TREE=FOLDER).
-last-release-family: $(VENV)/frameworks $(RELEASES:%=build/release-%/site)
-	python -m tests.support.family $(RELEASES:%=--release build/release-%/site) $(TREE:%=--tree %) $(MEMBERS:%='%')
+# Small files and own models, trained and resumed on FAMILY_RELEASES and on this tree (MEMBERS="fill-* own-*", TREE=FOLDER).
+last-release-family: $(VENV)/frameworks $(FAMILY_RELEASES:%=build/release-%/site)
+	python -m tests.support.family $(FAMILY_RELEASES:%=--release build/release-%/site) $(TREE:%=--tree %) $(MEMBERS:%='%')
+	$(NOTE_VERSIONS) torch
 
 # The pages and examples of LAST_RELEASES, each on its release and on this tree (ONLY="fields tables").
 last-release-pages: $(VENV)/frameworks $(LAST_RELEASES:%=build/release-%/site)
 	for release in $(LAST_RELEASES:%=build/release-%); do python -m tests.support.last_release $$release/tree $$release/site $(ONLY) || exit 1; done
+	$(NOTE_VERSIONS) torch
+
+# The programs that relied on sentences of their manuals, on LAST_RELEASES and on this tree.
+last-release-sentences: $(VENV)/frameworks $(LAST_RELEASES:%=build/release-%/site)
+	RELEASE_FOLDERS="$(LAST_RELEASES:%=build/release-%/site)" $(PYTEST) --dist loadfile tests/released/sentences
 
 build/release-%/site: | $(VENV)/frameworks
 	mkdir -p $(@D)/tree && git archive $* | tar -x -C $(@D)/tree
@@ -163,6 +175,7 @@ numba-cuda-test: $(VENV)/dev-$(MPI)
 gpu-histories: $(VENV)/dev-$(MPI)
 	python -m tests.support.histories --first $(SEED) --count 1000 --plant
 	mpirun -n 4 python -m tests.support.histories --first $(SEED) --count 100
+	$(NOTE_VERSIONS)
 
 # The real cuDNN plans hpcai's graphs, without a GPU (1.7 GB).
 cudnn-test: $(VENV)/dev-$(MPI)
@@ -174,7 +187,8 @@ cuda-install-test:
 	for cuda in 13 12; do \
 	    $(PYTHON) -m venv --clear build/cuda-install && \
 	    build/cuda-install/bin/pip install -q --no-compile -e ".[$(MPI),cuda$$cuda,cudnn$$cuda]" && \
-	    build/cuda-install/bin/python -m tests.support.cuda_libraries || exit 1; \
+	    build/cuda-install/bin/python -m tests.support.cuda_libraries && \
+	    build/cuda-install/bin/$(NOTE_VERSIONS) || exit 1; \
 	done
 	rm -rf build/cuda-install
 
@@ -244,6 +258,7 @@ slurm-24: $(VENV)/frameworks
 torch-suite: $(VENV)/dev-$(MPI)
 	pip install -q torch==2.13.0 expecttest
 	python -m tests.torch.suite --ranks $(RANKS)
+	$(NOTE_VERSIONS) torch
 
 # DeepSpeed's ZeRO and tensor-parallel inference, against Gloo. It compiles a kernel, which takes two minutes.
 deepspeed-test: $(VENV)/frameworks
@@ -275,6 +290,7 @@ fuzz: $(VENV)/dev-$(MPI)
 # 20,000 damaged and odd files of data, options and checkpoints, and batch scripts (FUZZ_MINUTES, SEED).
 fuzz-inputs: $(VENV)/dev-$(MPI)
 	python -m tests.support.fuzz_inputs --minutes $(FUZZ_MINUTES) --seed $(SEED)
+	$(NOTE_VERSIONS)
 
 # Ranks killed and frozen in runs and collectives (MPI=openmpi), and while checkpoints are written.
 torture: $(if $(filter openmpi,$(MPI)),torture-kills torture-freezes torture-strategies) torture-histories
@@ -282,13 +298,16 @@ torture: $(if $(filter openmpi,$(MPI)),torture-kills torture-freezes torture-str
 torture-kills: $(VENV)/dev-$(MPI)
 	$(TORTURE) --kills $(KILLS)
 	$(TORTURE) --kills $$(($(KILLS) / 3)) --nodes --int8
+	$(NOTE_VERSIONS)
 
 torture-freezes: $(VENV)/dev-$(MPI)
 	$(TORTURE) --freeze $$(($(KILLS) / 5))
+	$(NOTE_VERSIONS)
 
 torture-strategies: $(VENV)/dev-$(MPI)
 	$(TORTURE) --kills $$(($(KILLS) / 10)) --replicas
 	$(TORTURE) --kills $$(($(KILLS) / 3)) --servers async --upon 0.3
+	$(NOTE_VERSIONS)
 
 torture-histories: $(VENV)/dev-$(MPI)
 	HPCAI_TORTURE=$(KILLS) pytest tests/comm/jobs/test_killed.py --timeout 7200

@@ -1,6 +1,6 @@
 """`make rest`: runs the rows of the record in turn, for some minutes.
 
-First come the tests of what has changed, then those that passed longest ago. Each result is
+First come the stale rows (stale.py), then those that passed longest ago. Each result is
 recorded at once, so the next call goes on where an interrupted one has ended.
 """
 
@@ -21,15 +21,14 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from tests.support import command, record, touched
+from tests.support import command, record, stale, touched
 from tests.support.record import ROOT, Row, git
-
-OWN_FILES = {record.RECORD, "docs/limits.md", "docs/bridges/packages.md"}
-"""`make rest` writes them, so they are no change to what it tests."""
+from tests.support.stale import changes_since
 
 NARROWING = {
     *("MAKEFLAGS", "PYTEST_ADDOPTS", "MPI_RANKS", "MPI_TESTS", "RELEASES", "LAST_RELEASES", "TREE"),
     *("PROGRAMS", "MEMBERS", "ONLY", "TORCH", "COMPILERS", "FUZZ", "FUZZ_MINUTES", "KILLS", "ZOO"),
+    "FAMILY_RELEASES",
 }
 """With these variables a row could pass without running all that it stands for."""
 
@@ -37,11 +36,6 @@ ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 MARGIN = 1.2
 """A row starts only if so many times its recorded seconds are left."""
-
-
-def changes_since(commit: str, root: Path) -> set[str]:
-    """Return the files that differ from a commit, also those that are not committed."""
-    return set(touched.files_since(commit, root)) - OWN_FILES
 
 
 def in_order(rows: list[Row], root: Path) -> list[Row]:
@@ -56,25 +50,22 @@ def in_order(rows: list[Row], root: Path) -> list[Row]:
     }
     last_turn = min(ages, key=ages.__getitem__, default="HEAD")
     changes = {commit: changes_since(commit, root) for commit in {*ages, last_turn}}
-    covering = {
-        commit: {name.partition("::")[0] for path in paths for name in touched.tests_of(path)}
-        for commit, paths in changes.items()
-    }
 
     def is_today(commit: str) -> bool:
         return commit in ages and not changes[commit]
 
     def has_changed(row: Row, since: str) -> bool:
-        return any(Path(row.name).is_relative_to(name) for name in covering.get(since, ()))
+        return bool(stale.first_change(row, changes.get(since, ()), root))
 
-    def urgency(row: Row) -> tuple[int, float]:
+    def urgency(row: Row) -> tuple[int, bool, float]:
         if is_today(row.failed):  # or it would take every turn
             rank = 3
-        elif row.failed or has_changed(row, last_turn):
+        elif row.failed or (not row.is_part and has_changed(row, last_turn)):
             rank = 0
         else:
-            rank = 1 if has_changed(row, row.commit) else 2
-        return rank, -ages.get(row.commit, math.inf)
+            rank = 1 if row.commit not in ages or has_changed(row, row.commit) else 2
+        # Files first: the mend of what one finds makes most parts stale, and these take hours.
+        return rank, row.is_part, -ages.get(row.commit, math.inf)
 
     return sorted((row for row in rows if row.failed or not is_today(row.commit)), key=urgency)
 
@@ -98,7 +89,7 @@ class Turn:
 
     Attributes:
         changes: the files that were not committed when it began.
-        summaries: each pytest adds a line at its end (tests/conftest.py).
+        summaries: each pytest adds a line at its end (`record.summarize`).
     """
 
     def __init__(self, row: Row, root: Path, changes: set[str]) -> None:
@@ -135,9 +126,7 @@ class Turn:
             return "stopped", dataclasses.replace(self.row, seconds=at_least)
         if self.process.returncode or not (self.row.is_part or passed or skipped):
             return "FAILED", dataclasses.replace(self.row, failed=commit)
-        used = [summary["versions"] for summary in summaries if summary["passed"]]
-        if not summaries:  # a part without pytest
-            used = [record.versions_in_use()]
+        used = [summary["versions"] for summary in summaries]
         versions = ", ".join(dict.fromkeys(entry for entries in used for entry in entries))
         row = Row(self.row.name, commit, self.seconds(), passed, skipped, versions)
         return "skipped" if row.was_skipped else "passed", row

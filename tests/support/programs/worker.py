@@ -12,7 +12,7 @@ from pathlib import Path
 import torch.distributed as dist
 
 import hpcai
-from hpcai.run.queue import signals
+from hpcai.run import signals  # the path that the releases know
 from tests.support.programs.cell import Cell
 from tests.support.programs.frameworks import TimeIsUp
 from tests.support.programs.table import PROGRAMS
