@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from hpcai.comm.watchdog import findings, timeouts, watch
+from hpcai.comm.watchdog.answers import SILENT_HOST
 from hpcai.common import progress
 from hpcai.errors import StallError
 
@@ -62,7 +63,8 @@ def _watch_next_rank(
     """
     rank = comm.transport.ranks[(comm.rank + 1) % comm.size]
     lines = progress.ProgressLines(f"waiting for {name}", timeout_s)
-    while not finished.wait(timeout_s / CHECKS_PER_TIMEOUT):
+    pause_s = timeout_s / CHECKS_PER_TIMEOUT
+    while not finished.wait(pause_s):
         if not _is_overdue(comm, timeout_s):
             continue
         answers = watcher.ask_twice([rank])
@@ -73,8 +75,12 @@ def _watch_next_rank(
         # then ends, and the answer is out of date.
         if finished.wait(watch.RECHECK_S) or not _is_overdue(comm, timeout_s):
             continue
-        # An unknown state counts as dead, or a host that is down would hang the job forever.
-        if answers[rank].state not in ALIVE:
+        # If all contacts on another host hold the GIL, nobody there tells the state, but the kernel
+        # still accepts connections. A host that is down accepts none, and so ends the job.
+        if answers[rank].reached and answers[rank].state in ("", SILENT_HOST):
+            # Each question stays in the port's backlog, and a full backlog looks like a dead host.
+            pause_s *= 2
+        elif answers[rank].state not in ALIVE:
             headline = f"rank {watcher.rank} waited {timeout_s:g} s for rank {rank} during {name}"
             raise StallError("\n".join([headline, *findings.report(answers, [rank], timeout_s)]))
         lines.update(f"rank {rank} lives, but does not answer; native code may hold the GIL")
