@@ -186,7 +186,9 @@ class Saver:
         # Failed ranks count as done, or one failed write would keep the checkpoint open for ever.
         all_are_done = votes[signals.WRITTEN] + votes[signals.FAILED] == self.comm.size
         if self._copying is not None and all_are_done:
-            self._write_copies()
+            # A node's shard is written even if another of its ranks has failed to copy. The look
+            # would find that shard, and commit it.
+            self._write_copies(self._write if votes[signals.FAILED] else self._write_and_look)
         elif self._writing is not None and all_are_done:
             self._commit()
         elif self._committing is not None and votes[signals.COMMITTED]:
@@ -208,7 +210,7 @@ class Saver:
         self._stop_looking.set()
         if self._copying is not None:
             _wait_for_tasks(self.comm, [self._copying])
-            self._write_copies()
+            self._write_copies(self._write)
         # Each further round follows a full store in which room was made.
         while self.in_flight and self._end_commit():
             # No look is needed: this loop itself waits for the shards, and commits.
@@ -398,13 +400,13 @@ class Saver:
             self.durable = self._manifest.step
         return self._failure == ROOM_WAS_MADE
 
-    def _write_copies(self) -> None:
-        """Begin to write, after all ranks' GPUs have copied."""
+    def _write_copies(self, write: Callable[[Callable[[], None]], None]) -> None:
+        """Begin to write, by `_write` or `_write_and_look`, after all ranks' GPUs have copied."""
         assert self._copying is not None
         failure = self._copying.wait()
         self._copying = None
         # A failed copy becomes a failed write, which the commit then reports on all ranks.
-        self._write(functools.partial(_raise_if, failure))
+        write(functools.partial(_raise_if, failure))
 
     def _commit(self) -> None:
         """Gather the entries of all shards after the threads have written.

@@ -1,6 +1,7 @@
 """The stages of a checkpoint, and the votes that advance them."""
 
 import contextlib
+import time
 from types import SimpleNamespace
 from unittest import mock
 
@@ -10,6 +11,7 @@ import pytest
 from hpcai.checkpoint import naming
 from hpcai.checkpoint.local import LocalStore
 from hpcai.errors import CheckpointError
+from hpcai.run import saving
 from hpcai.run.queue import signals
 from hpcai.run.saving import Saver
 from hpcai.run.tracked.state import TrackedState
@@ -50,6 +52,28 @@ def test_only_ranks_that_share_a_shard_vote_on_their_copies(tmp_path, hosts, gpu
 
     on_nodes(hosts, program)
     assert LocalStore(tmp_path).names() == [naming.name_of(5)]
+
+
+@pytest.mark.parametrize("copy_fails", [False, True])
+def test_shared_shards_are_committed_within_a_long_step_unless_a_copy_failed(tmp_path, copy_fails):
+    def program(comm):
+        votes = signals.no_votes()
+        saver = Saver(comm, LocalStore(tmp_path), 2, votes)
+        copier = gpu_copier()
+        if copy_fails and comm.rank == 1:  # rank 0 writes the shard all the same
+            copier.waiter().side_effect = RuntimeError("the GPU is lost")
+        saver.save(state_with(copier, comm), 5)
+        wait_for(votes.any)
+        saver.process_votes(comm.allreduce(votes.copy()))
+        wait_for(votes.any)
+        if copy_fails:
+            time.sleep(2 * saving.FIRST_LOOK_S)
+        else:
+            wait_for(saver.store.names)
+        return saver.store.names(), bool(saver.finish())
+
+    names = [] if copy_fails else [naming.name_of(5)]
+    assert on_nodes("aa", program) == [(names, copy_fails)] * 2
 
 
 def test_a_copy_that_fails_on_one_rank_fails_the_checkpoint_on_all(tmp_path):
