@@ -297,6 +297,7 @@ class Dispatch:
         # A loop, since `fail` returns when the call must be tried again.
         while status := self.runner.run_compressed(key, bucket, arrays, random_key):
             self.fail(status, call)
+            self.checked_calls += 1  # as in `run`
 
     def run_list(self, call: CallRecord, arrays: tuple[Array, ...]) -> None:
         """As `run`, for the means of f32 arrays among ranks that share memory.
@@ -311,6 +312,7 @@ class Dispatch:
         key = call.key(self.rank, self.guard.thread)
         while status := self.memory.native.mean_of_list(arrays, key):
             self.fail(status, call)
+            self.checked_calls += 1  # as in `run`
 
     def plan(
         self,

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
+from hpcai.comm.algorithms.compressed import EXACT, CompressedCall
 from hpcai.comm.gpu import memory, peers, pinned
 from hpcai.common.xp import DTYPES
 from hpcai.errors import RankMismatch, UsageError
@@ -191,6 +192,19 @@ def test_ranks_with_and_without_a_gpu_meet_by_the_hosts(shared, monkeypatch):
 
     assert threads.run(3, program, True) == [True] * 3
     assert threads.run(3, program, False) == [True] * 3
+
+
+@pytest.mark.parametrize("form", [EXACT, "bf16"])
+def test_ranks_with_and_without_a_gpu_count_a_compressed_mean_alike(form):
+    """The watchdog compares the counts, to tell whether an ended rank has missed a call."""
+    cupy = device.library("cupy")
+
+    def program(comm):
+        x = (cupy if comm.rank else np).ones(4, np.float32)
+        comm.compressed_mean(CompressedCall(form, (((0, 4),),)), [x], None)
+        return comm.calls
+
+    assert len(set(threads.run(2, program))) == 1
 
 
 @device.only_standin
