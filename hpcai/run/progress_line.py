@@ -200,7 +200,7 @@ def _launcher_pid() -> int:
     """
     for pid in reversed(processes.ancestors(os.getppid())):
         # A prefix, since launchers also have names such as mpiexec.hydra and mpirun.openmpi.
-        if pid > 1 and processes.name(pid).startswith(LAUNCHER_NAMES):
+        if processes.name(pid).startswith(LAUNCHER_NAMES):
             return pid
     return 0
 

@@ -214,10 +214,10 @@ def test_the_fields_of_a_line(monkeypatch, capsys, steps, per_epoch, step, value
 
 
 @pytest.mark.parametrize(
-    "names, launcher", [(["srun", "a) b", "mpiexec.hydra"], 2), (["sh", "mpirun"], 3), (["sh"], 0)]
+    "names, launcher", [(["srun", "a) b", "mpiexec.hydra"], 1), (["sh", "mpirun"], 2), (["sh"], 0)]
 )
 def test_the_launcher_is_the_topmost_among_the_ancestors(tmp_path, monkeypatch, names, launcher):
-    for pid, name in enumerate(names, 2):
+    for pid, name in enumerate(names, 1):  # in a container the launcher may be process 1
         folder = tmp_path / f"proc/{pid}"
         folder.mkdir(parents=True)
         (folder / "stat").write_text(f"{pid} ({name}) S {pid - 1}{' 0' * 20}\n")
