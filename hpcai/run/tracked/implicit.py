@@ -50,6 +50,13 @@ SEEDING[CUDA] = SEEDING["torch"]
 
 _NOTHING = StateNode("dict")
 
+_WRAPPERS = (
+    ("torch.nn.parallel", "DistributedDataParallel"),
+    ("torch.nn.parallel", "DataParallel"),
+    ("torch._dynamo.eval_frame", "OptimizedModule"),
+)
+"""The classes whose names for their module `bare_path` removes."""
+
 _FEWER_GPUS_WARNING = (
     "The checkpoint has the random generators of more GPUs than this rank sees, so dropout may "
     "draw other numbers than in an uninterrupted run. For a deterministic resume, use as many "
@@ -64,14 +71,16 @@ class ImplicitState:
     ranks name it by its slot (see gpus.py), because numbers differ between ranks and starts.
     """
 
-    def __init__(self, rank_gpus: gpus.RankGpus) -> None:
+    def __init__(self, rank_gpus: gpus.RankGpus, warn: Callable[[str], None]) -> None:
         self._gpus = rank_gpus
+        self._warn = warn
         self._given_to_all = ""  # the digest of a stream that all GPUs got (see `_set_generators`)
         self._seeds: dict[str, str] = {}  # a digest of each generator, as the program seeded it
         self.streams = _NOTHING  # the generators in the latest checkpoint
         self._streams_before = _NOTHING  # and at the end of the loop before this one
         self._marks: dict[Any, StateNode] = {}  # and at places within the open epochs
         self._tracked_ids: set[int] = set()  # generators that the program tracks itself
+        self._spawned: dict[str, tuple[Any, int]] = {}  # by path, each with its children so far
         self._first_flags: dict[str, bool] = {}
         self._changed_flags: set[str] = set()
         self._holders: dict[str, Any] = {}  # PyTorch's modules and leaf tensors, by path
@@ -93,6 +102,12 @@ class ImplicitState:
         self._flags()
         if not is_in_epoch:
             self._streams_before = self.streams
+            # A resume runs the code before this loop again, and so spawns the same children.
+            self._spawned = {
+                path: (source, generators.children_spawned(source))
+                for path, source in sources.items()
+                if id(source) in self._tracked_ids
+            }
         # A frozen tensor gets no gradient, and `_version` raises for an inference tensor.
         self._versions = [(x, x._version) for x in self._tensors().values() if x.requires_grad]
         self._note_seeds()
@@ -148,6 +163,7 @@ class ImplicitState:
         # ranks the record of rank 0 stands for all.
         used = ranks.comm.allreduce_object(set(self._by_slot(drawn.members)), operator.or_)
         tensors = self._tensors() if self.accumulates else {}
+        self._warn_of_unsaved(tensors)
         state = {
             "generators": {name: present[name] for name in present if name in used},
             "gpus": gpus.offsets(self._gpus_by_slot()),
@@ -169,6 +185,25 @@ class ImplicitState:
         for key, streams in {"before": self._streams_before, **self._marks}.items():
             members[key] = streams._replace(members=self._by_slot(streams.members))
         return on_host(tree._replace(members=members))
+
+    @advisory()
+    def _warn_of_unsaved(self, tensors: Mapping[str, Any]) -> None:
+        """Warn of state for which a checkpoint has no place. `tensors` accumulate gradients."""
+        for path, x in tensors.items():
+            # `zero_grad(set_to_none=False)` leaves a sparse gradient without entries.
+            if x.grad is not None and x.grad.is_sparse and x.grad._nnz():
+                self._warn(
+                    f"The accumulated sparse gradient of {path} cannot be saved, so the first "
+                    "update after a resume lacks it. Accumulate within one step of the run, or "
+                    "pass sparse=False."
+                )
+        for path, (generator, children) in self._spawned.items():
+            if generators.children_spawned(generator) != children:
+                self._warn(
+                    f"The loop calls {path}.spawn(), whose count is not saved, so a resume repeats "
+                    "earlier random numbers. Seed each child from the stream instead: "
+                    f"np.random.default_rng({path}.integers(2**63))."
+                )
 
     def begin_resume(self, saved: SavedState) -> None:
         """Read which GPUs the rank had, before the first array is placed on one. Collective."""
@@ -264,15 +299,24 @@ class ImplicitState:
         self._set_generators(streams)
         self.accumulates = state["accumulates"]
         # Match also by bare paths: DDP or torch.compile may have been added or removed.
-        flags, grads = (unwrapped(state[key]) | state[key] for key in ("flags", "gradients"))
+        flags, grads = (self._of_other_wrappers(state[key]) for key in ("flags", "gradients"))
         for path, holder in self._holders.items():
-            if (flag := flags.get(path, flags.get(bare_path(path)))) is not None:
+            if (flag := state["flags"].get(path, flags.get(bare_path(path)))) is not None:
                 setattr(holder, _flag_of(holder), flag)
                 # Later checkpoints must hold the flag too, even if this start began with it.
                 self._changed_flags.add(path)
-            if (grad := grads.get(path, grads.get(bare_path(path)))) is not None:
+            if (grad := state["gradients"].get(path, grads.get(bare_path(path)))) is not None:
                 # The gradient was restored on the CPU, and PyTorch refuses one on another device.
                 holder.grad = grad.to(holder.device)
+
+    def _of_other_wrappers(self, saved: Mapping[str, Any]) -> dict[str, Any]:
+        """Return, by bare path, the saved values whose holders may have another path now.
+
+        A model may have an attribute `module` of its own. Its values must not reach the model's
+        other members, which have the same bare paths.
+        """
+        same = {path for path, holder in self._holders.items() if not _is_wrapper(holder)}
+        return unwrapped({path: value for path, value in saved.items() if path not in same})
 
     def _drawn(self) -> StateNode:
         """Return the state of the generators from which this rank has drawn."""
@@ -404,6 +448,10 @@ def _renamed(by_name: Mapping[Any, Any], numbers: Mapping[int, int]) -> dict[Any
     names = {name: name for name in by_name if not name.startswith(CUDA)}
     names |= {name_of_gpu(old): name_of_gpu(new) for old, new in numbers.items()}
     return {new: by_name[old] for old, new in names.items() if old in by_name}
+
+
+def _is_wrapper(holder: Any) -> bool:
+    return any(arrays.is_subclass(type(holder), module, name) for module, name in _WRAPPERS)
 
 
 def _flag_of(holder: Any) -> str:

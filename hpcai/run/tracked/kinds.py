@@ -398,9 +398,16 @@ def _join_object(source: Any, content: None, members: Members) -> Any:
     state = members["state_dict"]
     if is_module(source) and state.keys() != (own := source.state_dict()).keys():
         # DDP or torch.compile was added or removed since the checkpoint, which renames all keys.
-        own_keys = {bare_path(key): key for key in own}
-        for key in [key for key in state if key not in own]:
-            state[own_keys.get(bare_path(key), key)] = state.pop(key)
+        # If the model has an attribute `module` of its own, keys may share a bare path. Those are
+        # paired in their order, which no wrapper changes.
+        own_keys = collections.defaultdict(list)
+        for key in own:
+            own_keys[bare_path(key)].append(key)
+        entries = list(state.items())
+        state.clear()  # a new dict would lack PyTorch's `_metadata`
+        for key, value in entries:
+            candidates = own_keys[bare_path(key)]
+            state[candidates.pop(0) if candidates else key] = value
     # The first test asks for the format of the saved state, and the second for the format that this
     # optimizer writes, and so reads.
     if is_zero_optimizer(source) and lists_all_parameters(describe(members, "")):
@@ -574,12 +581,14 @@ def restore(current: StateNode | None, saved: StateNode, in_place: bool = True) 
     return kind.join(_source_for(current, saved, in_place), saved.content, members)
 
 
+def takes_in_place(current: StateNode, saved: StateNode) -> bool:
+    """Return whether the program's value is of a kind that can take the saved one."""
+    return current.kind == saved.kind or {current.kind, saved.kind} <= DICTS
+
+
 def _source_for(current: StateNode | None, saved: StateNode, in_place: bool) -> Any:
     """Return the object that takes the saved members; None if a new one must be made."""
-    if current is None:
-        return None
-    are_both_dicts = {current.kind, saved.kind} <= DICTS
-    if current.kind != saved.kind and not are_both_dicts:
+    if current is None or not takes_in_place(current, saved):
         return None
     # An object that exports its state, such as a model, can only be loaded in place: a shallow copy
     # would share its tensors anyway.

@@ -6,7 +6,7 @@ some of the state. To *rebind* a loader is to share its batches among the surviv
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from hpcai.comm import votes
@@ -50,6 +50,11 @@ class StateCopy:
                 self._reducers[name] = value
             else:
                 self._trees[name] = _copy_tree(kinds.describe(value, name), spares.get(name))
+        # An optimizer skips a parameter without a gradient, but applies momentum and weight decay
+        # for a zeroed one. A first step may set up gradients that the program keeps, as views of a
+        # buffer, so only a later step shows that they may be dropped.
+        trees = () if before is None else self._trees.values()
+        self._without_gradient = [x for tree in trees for x in _parameters(tree) if x.grad is None]
 
     def restore(self, ranks: StateRanks, gpus: RankGpus) -> dict[str, Any]:
         """Return the values, restored and bound to these ranks.
@@ -82,6 +87,8 @@ class StateCopy:
         for name, tree in trees.items():
             own = self._trees[name]
             restored[name] = kinds.restore(own, gpus.placed(tree, name, own))
+        for parameter in self._without_gradient:
+            parameter.grad = None
         gpus.end_resume()
         return self._reducers | restored
 
@@ -161,6 +168,21 @@ def loader_within(value: Any) -> Any:
         if kinds.KINDS[kinds.LOADER].matches(type(loader)):
             return loader
     return None
+
+
+def _parameters(node: StateNode) -> Iterator[Any]:
+    """Yield PyTorch's tensors whose gradients a restore of this tree zeroes."""
+    source = node.source
+    if kinds.is_module(source):
+        yield from source.parameters()
+    elif kinds.is_optimizer(source):
+        for group in source.param_groups:
+            yield from group["params"]
+    elif node.kind == ARRAY and node.library_name == "torch" and source.is_leaf:
+        yield source
+    else:
+        for member in node.members.values():
+            yield from _parameters(member)
 
 
 def _copy_tree(node: StateNode, spare: StateNode | None) -> StateNode:

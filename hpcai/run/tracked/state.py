@@ -121,7 +121,7 @@ class TrackedState:
         # epochs that a resume skips.
         self.optional: set[str] = set()
         self.gpus = RankGpus()
-        self.implicit = implicit.ImplicitState(self.gpus)
+        self.implicit = implicit.ImplicitState(self.gpus, warn)
         self._declarations: dict[str, Declaration] = {}
         self._initial: dict[str, InitialStructure] = {}
         self._has_read_checkpoint = False

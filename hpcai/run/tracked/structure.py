@@ -256,7 +256,7 @@ class RestoreCheck:
         if saved.kind == ARRAY and (current is None or current.kind != ARRAY):
             arrays.require_imported(saved.library_name, path)
         # A value of another kind, such as a placeholder None, is replaced and not loaded into.
-        if current is not None and current.kind == saved.kind:
+        if current is not None and kinds.takes_in_place(current, saved):
             self._require_loadable(current, saved, path)
             other_path = self._conflicting_path(current, saved, path) if in_place else ""
             if other_path:

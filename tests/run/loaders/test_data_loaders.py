@@ -181,6 +181,49 @@ def test_accumulated_gradients_and_buffers_are_averaged_on_other_ranks(tmp_path)
     assert start(tmp_path, body, 3) == [None, (0.5, 1.0)]
 
 
+@pytest.mark.parametrize("sparse", [False, True])
+def test_accumulated_gradients_are_saved_or_warned_of(tmp_path, capsys, sparse):
+    def body(run, make):
+        model = run.track(model=torch.nn.Embedding(2, 1, sparse=sparse))
+        for _ in run.steps(2):
+            make(model.weight.grad is not None)
+            model(torch.tensor(0)).sum().backward()
+
+    start(tmp_path, body, leave_at=0)
+    assert capsys.readouterr().err.count("sparse gradient of model.weight") == sparse
+    assert start(tmp_path, body) == [False, not sparse]
+
+
+def test_an_attribute_named_module_has_flags_and_gradients_of_its_own(tmp_path):
+    def body(run, make):
+        model = torch.nn.Linear(1, 1)
+        model.module = torch.nn.Linear(1, 1)
+        run.track(model=model)
+        for _ in run.steps(2):
+            make((model.training, model.weight.requires_grad, model.bias.grad is None))
+            model.module.eval().weight.requires_grad_(False)
+            model.module.bias.sum().backward()
+
+    start(tmp_path, body, leave_at=0)
+    assert start(tmp_path, body) == [(True, True, True)] * 2
+
+
+@pytest.mark.parametrize("wrapped_before", [False, True])
+@pytest.mark.parametrize("wrap", ["DataParallel", "compile"])
+def test_flags_reach_a_module_whose_wrapper_is_added_or_removed(tmp_path, wrap, wrapped_before):
+    def body(is_wrapped, run, make):
+        model = torch.nn.Linear(1, 1)
+        wrapper = torch.compile if wrap == "compile" else torch.nn.DataParallel
+        tracked = run.track(model=wrapper(model) if is_wrapped else model)
+        for _ in run.steps(2):
+            make((model.training, model.weight.requires_grad))
+            tracked.eval().requires_grad_(False)
+
+    start(tmp_path, functools.partial(body, wrapped_before), leave_at=0)
+    made = start(tmp_path, functools.partial(body, not wrapped_before))
+    assert made == [(True, True), (False, False)]
+
+
 class InPlace:
     def __init__(self):
         self.indices = [*range(6)]

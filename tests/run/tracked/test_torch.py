@@ -9,8 +9,13 @@ import pytest
 
 import hpcai
 from hpcai.run.tracked import arrays, kinds
+from hpcai.run.tracked.declarations import Declaration
+from hpcai.run.tracked.gpus import RankGpus
+from hpcai.run.tracked.group import StateRanks
+from hpcai.run.tracked.recovering import StateCopy
 from hpcai.run.tracked.structure import RestoreCheck
 from tests.support.run.helpers import after_failure, no_step, refusal, restored, tracking, train
+from tests.support.run.ranks import on_ranks
 
 torch = pytest.importorskip("torch")
 
@@ -136,6 +141,29 @@ def test_a_step_that_is_made_again_counts_once(whole_step):
     assert_equal(after_failure(2, [0], make, attempt, then)[0], plain_loop(make, 2))
 
 
+def test_a_repeated_step_updates_no_parameter_by_a_gradient_of_its_first_attempt():
+    def make(comm):
+        model = torch.nn.ParameterList([torch.ones(1), torch.ones(1)])
+        return {"model": model, "optimizer": torch.optim.SGD(model.parameters(), weight_decay=1)}
+
+    def attempt(values, comm):
+        values["model"][1].sum().backward()
+
+    def then(values, comm):
+        values["optimizer"].step()
+        return values["model"][1].item()
+
+    assert after_failure(2, [0], make, attempt, then) == [1]
+
+
+def test_gradients_that_a_failed_first_step_has_set_up_stay():
+    model = torch.nn.Linear(1, 1)
+    before = StateCopy({"model": model}, {"model": Declaration("replicated")}, 1, None)
+    model.bias.grad = kept = torch.ones(1)
+    on_ranks(1, lambda comm: before.restore(StateRanks(comm), RankGpus()))
+    assert model.bias.grad is kept
+
+
 @pytest.mark.parametrize("declare", [lambda model: model, partial(hpcai.per_rank, merge="mean")])
 def test_other_ranks_get_the_mean_of_batch_norms_buffers(tmp_path, declare):
     make = trainer()
@@ -163,6 +191,18 @@ def test_another_model_is_refused(tmp_path, name, words):
     train(tmp_path, 1, trainer(), learn, 1)
     wider = trainer(width=5)
     assert words in refusal(2, tracking(tmp_path, lambda comm: {name: wider(comm)[name]}))
+
+
+@pytest.mark.parametrize("wrapped_before", [False, True])
+def test_weights_in_an_attribute_named_module_stay_there_if_a_wrapper_changes(
+    tmp_path, wrapped_before
+):
+    models = [torch.nn.Linear(1, 1) for _ in range(2)]
+    for model, is_wrapped in zip(models, (wrapped_before, not wrapped_before), strict=True):
+        model.module = torch.nn.Linear(1, 1)
+        tracked = torch.nn.DataParallel(model) if is_wrapped else model
+        train(tmp_path, 1, lambda comm, tracked=tracked: {"model": tracked}, no_step, 1)
+    assert_equal(models[1].state_dict(), models[0].state_dict())
 
 
 def test_generators_of_ranks_get_streams_of_their_own_on_other_ranks(tmp_path):
