@@ -124,11 +124,13 @@ class Retention:
             path = self.store.path(name)
             reason = " ".join(str(error).split())
             reasons = [text for _, text in failed] or [reason]
-            if all(map(lacks_room, reasons)) and try_or_warn(lambda: self._make_room(manifest)):
+            is_full = all(map(lacks_room, reasons))
+            if is_full and try_or_warn(lambda: self._make_room(manifest)):
                 return False
             message = f"checkpoint {path} could not be written: {reason}"
             if self.warns:
-                log.warn(f"{message}; the run goes on; {self.last}")
+                advice = ". Free some space, or keep fewer checkpoints." if is_full else ""
+                log.warn(f"{message}; the run goes on; {self.last}{advice}")
             raise CheckpointError(message) from None
         self._complete[name] = _Marks.of(manifest.meta)
         self._mark_good(name)
@@ -152,7 +154,8 @@ class Retention:
         trial = Retention(self.store, self.keep)
         trial.origin = self.origin
         best = trial._best_named_in(naming.name_of(step))
-        names = trial._removable(step, trial._superseded(step, {best}, {}, is_for_room=True))
+        superseded = trial._superseded(step, {best}, {}, is_for_room=True)
+        names = trial._removable(step, superseded) or trial._timed_in_the_way(superseded)
         return sum(sum(self.store.files(name).values()) for name in names)
 
     def _make_room(self, pending: Manifest) -> bool:
@@ -164,6 +167,9 @@ class Retention:
         name = naming.name_of(pending.step)
         _, superseded = self._plan(pending.step, pending.meta, is_for_room=True)
         removable = self._removable(pending.step, superseded)
+        if not (removable or pending.meta.get(TIMED)):
+            timed = self._timed_in_the_way(superseded)
+            removable = timed if timed and self._has_a_free_byte(name) else []
         if not removable:
             return False
         oldest = removable[0]
@@ -198,6 +204,29 @@ class Retention:
         # Those that failed their checksums go in place of the intact one that has to stay.
         candidates = dict.fromkeys([*names[: names.index(newest)], *superseded])
         return [old for old in candidates if old not in spared and not self._is_origin(old)]
+
+    def _timed_in_the_way(self, superseded: Sequence[str]) -> list[str]:
+        """List the timed one among the `superseded`, if an older checkpoint can take its place.
+
+        Though it is the newest, it must give up the last room on a disk. Nobody asked for it, and
+        no checkpoint that the user keeps could ever be written again, nor the final one.
+        """
+        timed = [old for old in superseded if self._complete[old].is_timed and old != self._best]
+        if not timed:
+            return []
+        earlier = self._complete_until(naming.step_of(timed[0]) - 1)[::-1]
+        usable = (not self._complete[old].has_nan and self._is_intact(old) for old in earlier)
+        return timed[:1] if any(usable) else []
+
+    def _has_a_free_byte(self, pending: str) -> bool:
+        """Return whether a removal is sure to free room. It is not, beyond a quota's limit."""
+        try:
+            self.store.write(pending, naming.shard(0, 1), memoryview(b"\n"))
+        except OSError:
+            return False
+        finally:
+            self.store.discard(pending)
+        return True
 
     def _complete_until(self, step: int) -> list[str]:
         return [old for old in self.store.names() if naming.step_of(old) <= step and self.has(old)]

@@ -1,5 +1,6 @@
 """A checkpoint that finds no room takes that of the one which it would replace."""
 
+import contextlib
 import errno
 import os
 import subprocess
@@ -12,6 +13,7 @@ import hpcai
 from hpcai.checkpoint import naming, pieces
 from hpcai.checkpoint.local import LocalStore
 from hpcai.errors import CheckpointError
+from hpcai.run import steps
 from tests.support.command import wait_for
 from tests.support.run.loops import start
 from tests.support.run.ranks import on_ranks
@@ -74,6 +76,30 @@ def test_a_quota_that_others_fill_costs_only_what_one_checkpoint_replaces(
                 train(tmp_path, 16, ranks=3, keep_checkpoints=keep)
             assert stored(tmp_path) == left
     assert train(tmp_path, 10, ranks=3, keep_checkpoints=keep) == [*left, 10][-keep:]
+
+
+@pytest.mark.parametrize(
+    "method, is_damaged, left",
+    [
+        pytest.param("commit", False, [5, 10], id="a_byte_is_free"),
+        pytest.param("writing", False, [5, 7], id="beyond_the_quota"),
+        pytest.param("commit", True, [5, 7], id="no_other_is_intact"),
+    ],
+)
+def test_a_timed_one_gives_up_the_last_room(tmp_path, monkeypatch, method, is_damaged, left):
+    def in_step(run):
+        run.saver.finish()
+        clock[0] += 300
+        if is_damaged and run.step == 8:
+            (shard,) = tmp_path.glob("checkpoints/*5/shard*")
+            shard.write_bytes(shard.read_bytes()[:-7] + b"damaged")
+
+    clock = [0.0]
+    monkeypatch.setattr(steps, "monotonic", lambda: clock[0])
+    limit(monkeypatch, 2, method)
+    with contextlib.suppress(CheckpointError):
+        train(tmp_path, 10, in_step=in_step, checkpoint_steps=5)
+    assert stored(tmp_path) == left
 
 
 def test_a_start_does_not_count_on_the_room_of_kept_checkpoints(tmp_path, monkeypatch):
