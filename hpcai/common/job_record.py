@@ -22,7 +22,6 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from hpcai.common import files
-from hpcai.common.batch_job import batch_job
 from hpcai.errors import UsageError
 
 MAX_BYTES = 64 << 20
@@ -200,8 +199,9 @@ def _parse(text: str, empty: Record) -> Record:
     if isinstance(empty, JobRecord) and (of_0_6 := re.fullmatch(r"(?s)(\d+) (.+)", text)):
         step = int(of_0_6[1])
         return JobRecord(directory=of_0_6[2], began=step, saved=step + 1)
-    if isinstance(empty, JobRecord) and not text and not batch_job().restarts:
-        return empty  # a batch script of the user's has just made the file
+    if isinstance(empty, JobRecord) and not text:
+        # A batch script of the user's has made the file, maybe in an allocation that saved nothing.
+        return empty
     fields = json.loads(text)
     # Every version has written this field. Others may be absent, or unknown to this version.
     if not isinstance(fields, dict) or "checkpoint" not in fields:

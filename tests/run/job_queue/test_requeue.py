@@ -109,7 +109,7 @@ def test_the_record_of_a_release_counts(codes, tmp_path, text, code):
 
 
 @pytest.mark.parametrize(
-    "text", ["", "\0" * 80, "[]", "{}", "[" * 9999, OF_0_7[:-9], '{"checkpoint": "", "saved": "9"}']
+    "text", ["\0" * 80, "[]", "{}", "[" * 9999, OF_0_7[:-9], '{"checkpoint": "", "saved": "9"}']
 )
 def test_a_damaged_record_is_an_error_that_names_it(monkeypatch, tmp_path, text):
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
