@@ -22,6 +22,7 @@ OUTPUT_OPTIONS = {
     "trace_file",
     "resume",
     "signals",
+    "complete_step",
     "auto_options",  # the options that it names have their own values
 }
 """Options that set where a run writes or how it starts, and do not affect training."""

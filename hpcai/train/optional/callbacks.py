@@ -11,9 +11,8 @@ from hpcai.train.training import Callback
 def asked_for(settings: TrainingSettings) -> Iterator[type[Callback]]:
     """Import and yield the callbacks of a run, in the order in which their hooks are called."""
     has_micro_batches = settings.micro_batches > 1 or settings.exact_micro_batch
-    if settings.is_sync and (
-        has_micro_batches or (settings.is_elastic and settings.max_micro_batch)
-    ):
+    may_drop_step = settings.is_sync and not settings.complete_step
+    if may_drop_step and (has_micro_batches or (settings.is_elastic and settings.max_micro_batch)):
         from hpcai.train.optional.long_steps import LongSteps
 
         yield LongSteps

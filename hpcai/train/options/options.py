@@ -924,6 +924,11 @@ class Options:
         signal_names,
         metavar="SIGNAL,...",
     )
+    complete_step: bool = _checkpoints(
+        False,
+        "after a signal, complete the step and save it, however long it takes (default: drop a "
+        "step of over a second between two micro-batches, and save the step before)",
+    )
 
     # failures
     elastic: Literal["never", "shrink", "grow"] = _failures(

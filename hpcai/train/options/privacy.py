@@ -79,6 +79,7 @@ FREE = (
     "checkpoint_dir",
     "keep_checkpoints",
     "signals",
+    "complete_step",
     "elastic",
     "spare_ranks",
     "redundancy",

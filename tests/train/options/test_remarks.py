@@ -22,7 +22,7 @@ AROUND = {
     "data_dir sample_bytes trace_file epochs steps run_dir metrics_file metrics_textfile "
     "metrics_port tensorboard carbon_intensity plot resume checkpoint_steps eval_steps checkpoint_dir "
     "checkpoint_minutes keep_checkpoints elastic spare_ranks redundancy",
-    "stall_timeout signals patience keep_best dry_run find_lr weights",
+    "stall_timeout signals complete_step patience keep_best dry_run find_lr weights",
     "job_ranks job_nodes job_memory_gb",
     "guard guard_every guard_action",
 }
@@ -177,7 +177,7 @@ ALWAYS = (
     "compress run_dir metrics_file metrics_textfile metrics_port tensorboard carbon_intensity "
     "plot resume checkpoint_steps checkpoint_dir keep_checkpoints elastic stall_timeout signals "
     "augment validation patience keep_best dry_run find_lr strategy device prune quantize private "
-    "guard robust target_scale eval_steps eval_samples checkpoint_minutes"
+    "guard robust target_scale eval_steps eval_samples checkpoint_minutes complete_step"
 )
 """Options that act in any company; those of REFUSED are refused where they would not."""
 
