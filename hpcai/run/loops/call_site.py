@@ -86,6 +86,8 @@ def of_loop(caller: FrameType, entered: CallStack) -> LoopSite:
     # A program that skips finished batches by `islice` needs the same shuffle after a resume.
     variables = variables_of(caller) if "islice" in caller.f_code.co_names else {}
     sliced_epochs = [len(value) for value in variables.values() if _is_shuffled(value)]
+    # With `drop_last`, a small dataset has no batch, and so no epoch into which to skip.
+    sliced_epochs = [length for length in sliced_epochs if length]
     return LoopSite(place, f"{former_checksum}@{former_lines}/", outer, labels, sliced_epochs)
 
 
@@ -124,8 +126,13 @@ def _for_variables(code: CodeType, first_line: int, offset: int, line: int) -> l
         body = range(head.offset, head.argval)
         # From Python 3.12 on, the body's handlers of exceptions lie behind the function's end, so
         # only its line shows that a call in a handler lies within the loop.
-        last_line = max(_line_of(one) for one in instructions if one.offset in body)
-        if offset in body or (offset > body.stop and _line_of(head) < line < last_line):
+        # A handler that ends the body is known by its jump back, which may land on the EXTENDED_ARG
+        # before FOR_ITER.
+        targets = range(body.start - 2, body.stop)
+        within = [one for one in instructions if one.offset in body]
+        within += [one for one in instructions if "JUMP" in one.opname and one.argval in targets]
+        last_line = max(map(_line_of, within))
+        if offset in body or (offset > body.stop and _line_of(head) < line <= last_line):
             # From Python 3.13 on, one instruction may name two variables, as "epoch, other".
             names.append(store.argrepr.partition(",")[0] if "STORE" in store.opname else "")
     return names

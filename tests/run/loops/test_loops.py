@@ -640,6 +640,10 @@ def with_own_counter(loop):
         "        try: 1 / 0\n"
         "        except ZeroDivisionError: train(epoch)\n"
         "        len([])",
+        # From Python 3.12 on, no instruction of the body comes after this handler.
+        "for epoch in range(counter[0], 3):\n"
+        "        try: 1 / 0\n"
+        "        except ZeroDivisionError: train(epoch)",
     ],
 )
 def test_a_for_tells_its_rounds_however_it_is_written(tmp_path, capsys, loop):
