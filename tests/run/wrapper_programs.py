@@ -263,6 +263,20 @@ class SetsUpLate(Wrapper):
         return (batch + self.offset for batch in self.loaders[0])
 
 
+class Caching(Wrapper):
+    loops = 0
+    cache = ()
+
+    def __iter__(self):
+        self.loops += 1
+        if self.loops > 1:
+            yield from self.cache
+            return
+        for batch in self.loaders[0]:
+            self.cache += (batch,)
+            yield batch
+
+
 def schedule(number_of, wrapper=Wrapper, dataset=Scheduled):
     def make(now):
         told = dataset()
@@ -345,9 +359,26 @@ def told_and_untold(now):
     return fixed(Counting(by_count, loader), dataset)
 
 
-def in_closure(now):
-    count = itertools.count()
-    return fixed(Telling(lambda _: [next(count)], None))
+def in_closure(numbers):
+    def make(now):
+        count = itertools.count()
+        return fixed(Telling(lambda _: numbers(next(count)), None))
+
+    return make
+
+
+def set_after_epoch(now):
+    """The number comes from code that a resume skips, so only a replay lacks it."""
+    begun = []
+    wrapper = Telling(lambda _: [now() // 2 if len(begun) > 1 else 0], None)
+    return prepared(wrapper, begun.append)
+
+
+def by_hook(now):
+    """The method is taken before the run watches its class."""
+    told = Scheduled()
+    hook = told.set_epoch
+    return prepared(Wrapper(DataLoader(told)), lambda epoch: hook(epoch // 2))
 
 
 def in_dict(wrapper):
@@ -433,6 +464,7 @@ FIXED = {
     "two counts": lambda now: Wrapper(Counting(by_count), Counting(by_count, count=5)),
     "nested count": lambda now: Prefetcher(Telling(loader=distributed())),
     "count in a dict": lambda now: Counting(in_dict, state={"loops": 0}),
+    "cache at count 0": lambda now: Caching(DataLoader(SAMPLES, 4)),
     "set-up at count 0": lambda now: SetsUpLate(shuffled()),
     "advancing sampler": lambda now: Wrapper(sampled(Advancing())),
     "told once": lambda now: Wrapper(DataLoader(Scheduled(30))),
@@ -494,7 +526,11 @@ SETUPS |= {
     ),
     "count that the program resets": setting("count", [0] * EPOCHS, Telling),
     "count beside a setting": setting("scale", [1, 2, 3, 4], lambda: Counting(by_count)),
-    "count in a closure": in_closure,
+    "count in a closure": in_closure(lambda count: [count]),
+    "count times 10 in a closure": in_closure(lambda count: [10 * count + 5]),
+    "count // 2 in a closure": in_closure(lambda count: [count // 2]),
+    "number set after an epoch": set_after_epoch,
+    "halves, by a hook": by_hook,
     "seeded in each epoch": seeding(lambda epoch: epoch),
     "seeded alike in each epoch": seeding(lambda epoch: 0),
     "wrappers in turns": in_turns,

@@ -33,9 +33,9 @@ from hpcai.common.text import counted
 from hpcai.errors import DataError, UsageError
 from hpcai.run.job import Job
 from hpcai.run.loaders.feeds import BatchFeed, EpochBatches, LoaderFeed, SeekingFeed
-from hpcai.run.loaders.loader_parts import loaders_within, set_epoch
+from hpcai.run.loaders.loader_parts import generators_of, is_data_loader, loaders_within, set_epoch
 from hpcai.run.loaders.replayed_feeds import PreparedFeed, ReplayFeed
-from hpcai.run.loaders.wrapped_loaders import WrapperFeed, WrapperHistory
+from hpcai.run.loaders.wrapped_loaders import GeneratorFeed, WrapperFeed, WrapperHistory
 from hpcai.run.tracked import arrays, generators
 from hpcai.run.tracked.forgotten import stored_members
 from hpcai.run.tracked.implicit import digest_of
@@ -101,8 +101,7 @@ def feed_of(
     # accelerate has divided the batches already, so data="shared" gets the error below.
     if data != "shared" and arrays.is_subclass(type(loader), *PREPARED_LOADER):
         return PreparedFeed(loader, job, start, replays)
-    # A plain DataLoader lists only itself. A wrapper lists itself and at least one DataLoader.
-    replayed = WrapperFeed if len(loaders_within(loader)) > 1 else ReplayFeed
+    replayed = _replayed_feed(loader, data)
     if data == "own":
         return replayed(loader, job, start, replays, "")
     reason = "which is not a plain DataLoader with batches of a map-style dataset"
@@ -120,6 +119,15 @@ def feed_of(
             "divide the data yourself, and give data='own'"
         )
     return replayed(loader, job, start, replays, reason)
+
+
+def _replayed_feed(loader: Any, data: str | None) -> type[ReplayFeed]:
+    """Return the class of feed for a loader that the ranks do not divide."""
+    if not is_data_loader(loader):
+        return WrapperFeed if loaders_within(loader) else ReplayFeed
+    # A ReplayFeed seeds only this generator, and only if the data are declared.
+    seeded = getattr(loader.sampler, "generator", None) if data == "own" else None
+    return ReplayFeed if all(one is seeded for one in generators_of(loader)) else GeneratorFeed
 
 
 def samples_of(loader: Any) -> int | None:

@@ -5,6 +5,9 @@ so its copies, pickles and `state_dict` stay as they are, and each call arrives 
 
 Reading `epoch` would not do: no value shows `set_epoch(0)` after 0, and some objects have no such
 attribute. A class may have several listeners, since ranks may be threads, each with its own run.
+
+`__setattr__` is wrapped too, for the assignment `epoch = 0` after 0. The program may make it
+itself, or through a bound `set_epoch` that it took before the class was watched, as a hook does.
 """
 
 from __future__ import annotations
@@ -16,12 +19,20 @@ import threading
 from collections.abc import Callable, Collection
 from typing import Any
 
+from hpcai.run.loaders.loader_parts import EPOCH_ATTRIBUTES, attributes_of, count_of
+
 Listener = Callable[[Any, Any], None]
-"""Is called after a `set_epoch`, with the object and the epoch."""
+"""Is called after a `set_epoch`, with the object and the epoch, or with one of these two."""
+
+ASSIGNED_FIRST = object()
+"""The object has got an attribute for its epoch, as in `__init__`."""
+
+ASSIGNED_AGAIN = object()
+"""The epoch was 0, and was assigned 0. Any other assignment shows in its value."""
 
 _listeners: dict[type, list[Listener]] = {}
-_own_methods: dict[type, Any] = {}
-"""What each watched class had defined itself; None if it inherits the method."""
+_own_methods: dict[type, dict[str, Any]] = {}
+"""By name, what each watched class had defined itself; None if it inherits the method."""
 
 _lock = threading.Lock()  # ranks may be threads
 
@@ -44,8 +55,13 @@ def watch(cls: Any, listener: Listener) -> None:
         if cls not in _listeners and inspect.isfunction(method):
             # Raises TypeError for another signature, which the run could not call itself.
             inspect.signature(method).bind(None, 0)
-            _own_methods[cls] = vars(cls).get("set_epoch")
-            cls.set_epoch = _observed(cls, method)
+            observers = {"set_epoch": _observed(cls, method)}
+            # An object with a `state_dict` also assigns its epoch when a resume loads it.
+            if not hasattr(cls, "state_dict"):
+                observers["__setattr__"] = _observed_assignment(cls)
+            _own_methods[cls] = {name: vars(cls).get(name) for name in observers}
+            for name, observer in observers.items():
+                setattr(cls, name, observer)
             _listeners[cls] = []
         if cls in _listeners and not is_watched(cls, listener):
             _listeners[cls].append(listener)
@@ -65,16 +81,17 @@ def watch_named(names: Collection[str], listener: Listener, base: type) -> None:
 
 
 def unwatch(listener: Listener) -> None:
-    """Remove a listener, and give each class that has no other its method back."""
+    """Remove a listener, and give each class that has no other its methods back."""
     with _lock:
         for cls in [cls for cls in _listeners if is_watched(cls, listener)]:
             _listeners[cls].remove(listener)
             if not _listeners[cls]:
                 del _listeners[cls]
-                # A class that only inherited the method must inherit it again, and not keep a copy.
-                delattr(cls, "set_epoch")
-                if method := _own_methods.pop(cls):
-                    cls.set_epoch = method  # type: ignore[attr-defined]
+                for name, method in _own_methods.pop(cls).items():
+                    # A class that only inherited a method must inherit it again, not keep a copy.
+                    delattr(cls, name)
+                    if method:
+                        setattr(cls, name, method)
 
 
 def _observed(cls: type, method: Callable[..., Any]) -> Callable[..., Any]:
@@ -83,10 +100,40 @@ def _observed(cls: type, method: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(method)
     def set_epoch(target: Any, /, *args: Any, **kwargs: Any) -> Any:
         result = method(target, *args, **kwargs)
-        # A copy, since another thread's run may end meanwhile.
-        for listener in [*_listeners.get(cls, ())]:
-            # The epoch may come by keyword, under any name.
-            listener(target, next(iter([*args, *kwargs.values()]), None))
+        # The epoch may come by keyword, under any name.
+        _tell_listeners(cls, target, next(iter([*args, *kwargs.values()]), None))
         return result
 
     return set_epoch
+
+
+def _observed_assignment(cls: Any) -> Callable[[Any, str, Any], None]:
+    """Return a `__setattr__` that assigns as before, and tells the listeners of an epoch."""
+    own = vars(cls).get("__setattr__")
+
+    def assign(target: Any, name: str, value: Any) -> None:
+        before = attributes_of(target).get(name, ASSIGNED_FIRST)
+        if own:
+            own(target, name, value)
+        else:
+            # Not the base's method itself, since a subclass may have a mixin that comes before it.
+            super(cls, target).__setattr__(name, value)
+        if name not in EPOCH_ATTRIBUTES:
+            return
+        if before is ASSIGNED_FIRST:
+            _tell_listeners(cls, target, ASSIGNED_FIRST)
+        elif count_of(before) == count_of(value) == 0:
+            _tell_listeners(cls, target, ASSIGNED_AGAIN)
+
+    return assign
+
+
+def _tell_listeners(cls: type, target: Any, epoch: Any) -> None:
+    """Call a class's listeners.
+
+    It is apart from the observers, since cloudpickle copies a script's classes with the globals
+    that their methods name. The listeners cannot be pickled, but this function goes by its name.
+    """
+    # A copy, since another thread's run may end meanwhile.
+    for listener in [*_listeners.get(cls, ())]:
+        listener(target, epoch)

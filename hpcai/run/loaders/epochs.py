@@ -106,6 +106,7 @@ class Epochs:
             "digests": self._feed.digests() if self._feed else [],
             "first_batches": self.replays.first_batches,
             "looks_ahead": self.replays.looks_ahead,
+            "longest_pass": self.replays.longest_pass,
         }
         # Empty members are left out, and `resume_rank` reads them as empty.
         return {name: value for name, value in state.items() if value}
@@ -118,6 +119,7 @@ class Epochs:
         # A copy, since `first_batches` grows with this start's epochs.
         self.replays.saved_first_batches = dict(self.replays.first_batches)
         self.replays.looks_ahead = bool(read("looks_ahead"))
+        self.replays.longest_pass = read("longest_pass") or 0
 
     def keep_fill_rule(self, *values: Any) -> None:
         """Let the loaders among these values read as in the release that began the run.
@@ -209,7 +211,7 @@ class Epochs:
         overwrites. A wrapper's parts keep the program's numbers, and need no warning.
         """
         self._highest = max(self._highest, epoch)
-        for name, number in given.items() if not isinstance(self._feed, WrapperFeed) else ():
+        for name, number in given.items() if type(self._feed) is not WrapperFeed else ():
             if number > self._highest + 1:
                 self._job.events.warn_once(
                     f"run.batches() calls {name}.set_epoch() with the run's epoch, which replaces "

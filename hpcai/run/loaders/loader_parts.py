@@ -26,6 +26,8 @@ MAX_DEPTH = 4
 MAX_WRAPPED = 64
 """A longer list holds samples, not loaders."""
 
+EPOCH_ATTRIBUTES = ("epoch", "_epoch")
+
 COUNTS_AGAIN_WARNING = (
     "The wrapper of the DataLoader gives set_epoch() a number that an earlier epoch had, so the "
     "order of that epoch may come again. If the wrapper counts its own loops, let it call "
@@ -94,9 +96,16 @@ def samplers_of(loader: Any) -> list[Any]:
     return [batch_sampler, sampler]
 
 
+def generators_of(loader: Any) -> list[Any]:
+    """Return PyTorch's generators among the attributes of a loader and of its samplers."""
+    holders = (loader, *samplers_of(loader))
+    values = (value for holder in holders for value in attributes_of(holder).values())
+    return [value for value in values if arrays.is_subclass(type(value), "torch", "Generator")]
+
+
 def epoch_of(target: Any) -> int | None:
     """Return the epoch of a dataset or a sampler, if it has one of the usual attributes."""
-    for name in ("epoch", "_epoch"):
+    for name in EPOCH_ATTRIBUTES:
         with contextlib.suppress(Exception):  # of a property, which the program may never read
             if isinstance(value := getattr(target, name), Integral):
                 return int(value)
@@ -141,7 +150,8 @@ class LoaderPart:
         is_left_alone: whether a resume has assumed that the program gave the part no value before
             this pass, and so has continued from the checkpoint's value.
         first_number, number: what the wrapper first gave to `set_epoch`, ever and in a pass.
-        calls, stride, is_counted: of version 0.7; see old_wrappers.py.
+        stride: by how much `number` has grown in each pass; 0 if unevenly, None if unknown.
+        calls, is_counted: of version 0.7; see old_wrappers.py.
     """
 
     kind: str
@@ -164,6 +174,9 @@ class LoaderPart:
 
     is_called = False
     """Whether others have called its `set_epoch` since a pass began or ended."""
+
+    has_stored_number = False
+    """Whether its pass is a replay, and `number` is what the checkpoint has for that pass."""
 
     def read(self) -> Any:
         """Return its value; None if that is unknown."""
@@ -294,9 +307,18 @@ def count_of(value: Any) -> int | None:
 
 
 class EpochPart(LoaderPart):
-    """A dataset or a sampler that has `set_epoch`. `given` is the latest number that it got."""
+    """A dataset or a sampler that has `set_epoch`.
+
+    Attributes:
+        given: the latest number that it got.
+        is_new: whether the object was made while its class was watched.
+        lag: by how much the wrapper's numbers are behind, since a restart has reset a count that is
+            no CounterPart, as one in a closure.
+    """
 
     given: int | None = None
+    is_new = False
+    lag = 0
 
     def read(self) -> int | None:
         """Return the epoch. The attribute goes first, since the program may assign it directly."""

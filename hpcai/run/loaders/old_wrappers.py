@@ -132,3 +132,7 @@ class OldPass:
         # No counter was found among the attributes, so the next pass will be behind again.
         if is_lost:
             self._warn(COUNTS_AGAIN_WARNING)
+            # Only 0.7 has stored the numbers from which that lag is known.
+            if self._rule == RULE:
+                for part, lost in self._lost.items():
+                    part.lag = lost

@@ -25,20 +25,19 @@ from hpcai.run.loaders.loader_parts import (
     EpochPart,
     GeneratorPart,
     LoaderPart,
-    attributes_of,
     count_of,
     epoch_of,
     epoch_takers,
+    generators_of,
     has_workers,
     is_data_loader,
     loaders_within,
     namespaces_of,
-    samplers_of,
     start_workers,
 )
 from hpcai.run.loaders.old_wrappers import RULE, OldPass
 from hpcai.run.loaders.replayed_feeds import END, MAX_FEEDS, ReplayFeed, Replays
-from hpcai.run.tracked import arrays, generators
+from hpcai.run.tracked import generators
 
 MAX_PARTS = 1024
 """The latest parts that are known. Some cannot be weakly referenced, and so never seem dead."""
@@ -55,6 +54,13 @@ _REPLACED_WARNING = (
     "run.batches() calls set_epoch() of the {0} within the wrapped DataLoader with the run's "
     "epoch, since your code does not. That would replace a number that you gave it once, before "
     "the first epoch: to keep one, give it in each epoch. Otherwise no action is needed."
+)
+
+_LOST_COUNT_WARNING = (
+    "The wrapper of the DataLoader has lost its count in the restart: it called set_epoch({0}) in "
+    "an epoch that had {1}. The run finishes this epoch with {1}, and continues the count only if "
+    "it grows evenly. Otherwise earlier numbers come again. To resume exactly at any step, keep "
+    "the count in an attribute of the wrapper."
 )
 
 _BEGINS_AGAIN_WARNING = (
@@ -86,10 +92,12 @@ class WrapperHistory(Replays):
         rule: the rule by which the open pass is made, and by which a resume must finish it.
         records, saved: by feed, the latest pass of this start and of the checkpoint.
         open: the feed whose pass has begun and not ended.
+        longest_pass: the most steps that a pass has had, in any start.
     """
 
     stored_rule = rule = RULE
     open: WrapperFeed | None = None
+    longest_pass = 0
     _is_calling = False
 
     def __init__(self) -> None:
@@ -160,6 +168,15 @@ class WrapperHistory(Replays):
         them.
         """
         part = self.part_of(EpochPart, target)
+        if epoch is epoch_calls.ASSIGNED_FIRST:
+            part.is_new = True
+            return
+        if epoch is epoch_calls.ASSIGNED_AGAIN:
+            # A subclass's `__init__` may repeat the assignment of its base's.
+            may_be_init = part.is_new and not part.feed
+            # Within a pass it may be the wrapper's call, which must not seem to have come already.
+            part.is_called |= not (may_be_init or self._is_calling or self.open)
+            return
         # For an object that has no attribute which shows its epoch.
         part.given = int(epoch) if isinstance(epoch, Integral) else None
         if not self._is_calling:
@@ -218,6 +235,12 @@ class WrapperFeed(ReplayFeed):
     _replays: WrapperHistory
     _old: OldPass | None = None
     _skipped_epochs = 0  # those of its loop that an earlier start has made
+    _is_skipping = False  # in a whole replay; `_is_replay` holds only up to its first batch
+
+    def end_step(self) -> bool:
+        """Also note the length of the pass."""
+        self._replays.longest_pass = max(self._replays.longest_pass, self.index)
+        return super().end_step()
 
     def close(self) -> None:
         """Also end the pass, so that later calls of `set_epoch` count as the program's."""
@@ -246,7 +269,9 @@ class WrapperFeed(ReplayFeed):
         if not position:
             return
         put_back = generators.keep(generators.global_ones().values())
+        self._is_skipping = True
         super()._move_to(epoch, position)
+        self._is_skipping = False
         # Set by `_start_epoch`: whether the checkpoint has this pass, and so values to go back to.
         if self._is_resumed:
             put_back()
@@ -285,27 +310,30 @@ class WrapperFeed(ReplayFeed):
         self.record.streams = generators.global_states()
 
         history.open = self
-        try:
-            return self._first_batch()
-        except (AttributeError, TypeError):
-            # Only a restored counter can have made the wrapper skip its set-up.
-            if not self._is_resumed:
-                raise
-        self._make_up_for_set_up()
+        counters = (part for part in self.record.parts if isinstance(part, CounterPart))
+        # Only a restored counter can have made the wrapper skip its set-up.
+        if self._is_resumed and any(part.start != part.first for part in counters):
+            with contextlib.suppress(Exception):
+                first, batches = self._first_batch()
+                if first is not END:
+                    return first, batches
+            self._make_up_for_set_up()
         return self._first_batch()
 
     def _make_up_for_set_up(self) -> None:
-        """Begin a first pass and drop it. A wrapper may set itself up only while it counts 0.
+        """Make a first pass and drop it. A wrapper may set itself up only while it counts 0.
 
-        The restored counter has then skipped that, and an attribute is missing or None. Any other
-        error comes again.
+        The restored counter has then skipped that, and an attribute is missing or empty. Any other
+        error comes again. The set-up may last the whole pass, as when it fills a cache.
         """
         with self._replays.calling():
             for part in self.record.parts:
                 if isinstance(part, CounterPart):
                     # `first` is None for a counter that the wrapper made within its first pass.
                     part.restore(part.first or 0)
-            next(iter(self.loader), END)
+            # Bounded, since a wrapper may be endless. One more fetch lets it run its last lines.
+            for _ in itertools.islice(self.loader, self._replays.longest_pass + 1):
+                pass
             for part in self.record.parts:
                 part.restore(part.start)
         generators.set_global_states(self.record.streams)
@@ -353,12 +381,8 @@ class WrapperFeed(ReplayFeed):
         """
         part_of = self._replays.part_of
         former = self.record.parts
-        parts = [part_of(EpochPart, taker) for one in self._within for taker in epoch_takers(one)]
-        for one in self._within:
-            for holder in (one, *samplers_of(one)):
-                for value in attributes_of(holder).values():
-                    if arrays.is_subclass(type(value), "torch", "Generator"):
-                        parts.append(part_of(GeneratorPart, value))
+        parts = [part_of(EpochPart, taker) for taker in self._takers()]
+        parts += [part_of(GeneratorPart, own) for one in self._within for own in generators_of(one)]
         for place, wrapper in enumerate(itertools.filterfalse(is_data_loader, self._within)):
             # The place tells apart the counters of two wrappers of one class.
             prefix = f"{type(wrapper).__name__}[{place}]."
@@ -383,9 +407,15 @@ class WrapperFeed(ReplayFeed):
                 vars(part).update(dataclasses.asdict(same))
         return self.record.parts
 
+    def _takers(self) -> list[Any]:
+        """Return the datasets and samplers whose epochs are parts."""
+        return [taker for one in self._within for taker in epoch_takers(one)]
+
     def _choose_values(self) -> None:
         """Decide each part's value for this pass. `_give_values` then writes them."""
         for part in self.find_parts():
+            # If a later loop shares the part, the stored number is not that of this pass.
+            part.has_stored_number = self._is_replay and part.feed == self._key
             # A resume that left the part at its first value has changed nothing.
             was_continued = part.is_left_alone and part.start != part.first
             if self._is_replay:
@@ -453,10 +483,8 @@ class WrapperFeed(ReplayFeed):
 
     def after_call(self, part: EpochPart, number: int) -> None:
         """Note a call of `set_epoch` within the pass, and warn of a count that has begun again."""
-        due = number
-        if self._old:
-            with self._replays.calling():
-                due = self._old.follow(part, number)
+        with self._replays.calling():
+            due = self._old.follow(part, number) if self._old else self._follow(part, number)
         # Only the first call of a pass is compared and stored.
         if part.is_called:
             return
@@ -469,7 +497,31 @@ class WrapperFeed(ReplayFeed):
             self._warn(COUNTS_AGAIN_WARNING)
         if part.first_number is None:
             part.first_number = number
+        elif not self._is_skipping:  # a replay repeats a number, which is no growth
+            growth = due - part.number
+            part.stride = growth if part.stride in (None, growth) else 0
         part.number = due
+
+    def _follow(self, part: EpochPart, number: int) -> int:
+        """Follow a call from a count that the restart has reset by one with the number that is due.
+
+        Returns: that number. Only a replay can show such a count, since the checkpoint has the
+        number of its pass. In a new pass, an earlier number may be meant.
+        """
+        # The first call of a pass decides, since only that one compares with `part.number`.
+        if not part.is_called and part.number is not None:
+            if self._is_skipping:
+                has_begun_again = part.has_stored_number and number <= part.first_number
+                part.lag = part.number - number if has_begun_again else 0
+                if part.lag:
+                    self._warn(_LOST_COUNT_WARNING.format(number, part.number))
+            # A lag holds only while the numbers grow as all earlier ones did. It would falsify
+            # `count // 3`, and the numbers of a wrapper that has caught up by itself.
+            elif not part.stride or number + part.lag != part.number + part.stride:
+                part.lag = 0
+        if part.lag:
+            part.write(number + part.lag)
+        return number + part.lag
 
     def end_pass(self) -> None:
         """Note the parts' values, and let go of the program's objects."""
@@ -483,3 +535,23 @@ class WrapperFeed(ReplayFeed):
         self.record.streams = {}
         self._old = None
         self._within = []
+
+
+class GeneratorFeed(WrapperFeed):
+    """A plain DataLoader with a generator that the run does not seed, and so has to restore.
+
+    Seeding it too would change the order of the epochs that earlier releases have begun. In all
+    else the pass is a ReplayFeed's.
+    """
+
+    def _takers(self) -> list[Any]:
+        """Return none, since a plain DataLoader always gets the run's epoch."""
+        return []
+
+    def _choose_values(self) -> None:
+        """After a single pass, restore nothing: the program may seed alike in each epoch."""
+        self._is_resumed &= self._is_replay or self._epoch > 1
+        super()._choose_values()
+
+    def _first_batch(self) -> tuple[Any, Iterator[Any]]:
+        return ReplayFeed._start_epoch(self)

@@ -2,6 +2,7 @@
 
 import contextlib
 import gc
+import itertools
 import pickle
 import shutil
 import sys
@@ -30,17 +31,23 @@ from tests.run.wrapper_programs import (  # noqa: E402
     shuffled,
 )
 
+BatchSampler = torch.utils.data.BatchSampler
 DataLoader = torch.utils.data.DataLoader
+RandomSampler = torch.utils.data.RandomSampler
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
 OTHER_BATCHES = "got other ones than before the checkpoint"
 EPOCH_AGAIN = "the same batch as an earlier epoch"
 COUNTS_AGAIN = "let it call set_epoch(run.epoch)"
+LOST_COUNT = "has lost its count"
 BEGINS_AGAIN = "seems to start it again in each epoch"
 
 WARNED = {
     "count in a closure": (2, COUNTS_AGAIN),
+    "count times 10 in a closure": (2, COUNTS_AGAIN),
+    "count // 2 in a closure": (6, LOST_COUNT),
+    "number set after an epoch": (8, COUNTS_AGAIN),
     "chain of global shuffles": (2, OTHER_BATCHES),
     "random transforms": (3, OTHER_BATCHES),
     "wrapper's Random": (2, EPOCH_AGAIN),
@@ -113,11 +120,92 @@ def test_a_wrapper_of_two_stages_that_starts_again_is_warned_of(tmp_path, capsys
     assert EPOCH_AGAIN in capsys.readouterr().err
 
 
-def test_a_hidden_count_within_an_epoch_is_warned_of(tmp_path, capsys):
-    body = body_of("count in a closure")
-    start(tmp_path, body, leave_at=3)
-    assert start(tmp_path, body)[4][0] == 0  # the wrapper's own number
-    assert capsys.readouterr().err.count(OTHER_BATCHES) == 1
+@pytest.mark.parametrize("loop", [programs.nested, programs.flat])
+@pytest.mark.parametrize("name", ["count in a closure", "count times 10 in a closure"])
+def test_a_hidden_count_continues_after_a_resume_within_an_epoch(tmp_path, capsys, name, loop):
+    body = body_of(name, loop)
+    assert [start(tmp_path, body, leave_at=x) for x in (3, 7, None)][-1] == plain_loop(name, loop)
+    errors = capsys.readouterr().err
+    assert errors.count(LOST_COUNT) == errors.count("warning") == 2
+
+
+def test_numbers_that_grew_unevenly_are_corrected_only_in_the_replay(tmp_path):
+    name = "number set after an epoch"
+    start(tmp_path, body_of(name), leave_at=6)
+    assert start(tmp_path, body_of(name)) == plain_loop(name)
+
+
+def test_an_init_that_assigns_the_epoch_twice_is_no_call():
+    class Derived(Scheduled):
+        def __init__(self):
+            super().__init__()
+            self.epoch = 0
+
+    def body(run, make):
+        for _ in run.epochs(3):
+            for batch in run.batches(Wrapper(DataLoader(Derived(), 3)), data="own"):
+                make(batch[0].item())
+
+    assert start(None, body) == [0, 1, 2]
+
+
+OWN_GENERATORS = {
+    "undeclared": (None, lambda sampler: DataLoader(range(12), 4, sampler=Unsized(sampler))),
+    "in a batch sampler": (
+        "own",
+        lambda sampler: DataLoader(range(12), batch_sampler=BatchSampler(sampler, 4, False)),
+    ),
+}
+
+
+class Unsized:
+    """A sampler without a length, by which not even one rank can seek."""
+
+    def __init__(self, sampler):
+        self.sampler = sampler
+        self.generator = sampler.generator
+
+    def __iter__(self):
+        return iter(self.sampler)
+
+
+@pytest.mark.parametrize("seed_of", [None, lambda epoch: 0, lambda epoch: epoch])
+@pytest.mark.parametrize("name", OWN_GENERATORS)
+def test_a_plain_dataloaders_unseeded_generator_is_restored(tmp_path, name, seed_of):
+    data, new_loader = OWN_GENERATORS[name]
+
+    def body(run, make):
+        torch.manual_seed(0)
+        generator = torch.Generator().manual_seed(1)
+        loader = new_loader(RandomSampler(range(12), generator=generator))
+        for epoch in run.epochs(EPOCHS):
+            if seed_of:
+                generator.manual_seed(seed_of(epoch))
+            for batch in run.batches(loader, data=data):
+                make(batch.tolist())
+
+    stops = (2, 3, 5, 7, None) if seed_of else (3, 5, 7, None)
+    assert [start(tmp_path, body, leave_at=x) for x in stops][-1] == start(None, body)
+
+
+def test_a_generator_that_starts_again_after_the_first_epoch_is_warned_of(tmp_path, capsys):
+    def body(run, make):
+        for _ in run.batches(shuffled(run.comm.rank), 3):
+            make(0)
+
+    start(tmp_path, body, 2, leave_at=2)
+    start(tmp_path, body, 2)
+    assert capsys.readouterr().err.count(EPOCH_AGAIN) == 1
+
+
+def test_an_empty_loader_beside_islice_is_no_error():
+    def body(run, make):
+        empty = DataLoader(range(2), 4, shuffle=True, drop_last=True)
+        for epoch in range(2):
+            for step in run.steps(epoch + 1):
+                make([step, *itertools.islice(empty, 1)])
+
+    assert start(None, body) == [[0], [1]]
 
 
 def test_an_error_of_a_resumed_wrapper_is_raised(tmp_path):
@@ -328,6 +416,7 @@ def test_an_ended_run_gives_set_epoch_back_and_holds_no_loader(tmp_path, body):
             assert [reference() for reference in train()] == [None] * 5
             assert Scheduled.set_epoch is method
             assert "set_epoch" not in vars(Inheriting)
+            assert "__setattr__" not in vars(Scheduled) | vars(Inheriting)
             signals._unanswered.clear()
     finally:
         gc.enable()
