@@ -190,7 +190,9 @@ def test_a_plain_dataloaders_unseeded_generator_is_restored(tmp_path, name, seed
 
 def test_a_generator_that_starts_again_after_the_first_epoch_is_warned_of(tmp_path, capsys):
     def body(run, make):
-        for _ in run.batches(shuffled(run.comm.rank), 3):
+        own = range(run.comm.rank, 24, 2)
+        loader = DataLoader(own, 4, shuffle=True, generator=torch.Generator().manual_seed(1))
+        for _ in run.batches(loader, 3):
             make(0)
 
     start(tmp_path, body, 2, leave_at=2)
