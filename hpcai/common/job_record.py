@@ -105,6 +105,8 @@ class TrainingRecord(NamedTuple):
         program: the name of the script or command, for messages.
         command: a digest of its directory and arguments, which may hold a password or a token.
         inputs: a digest of the scripts and configurations that these arguments name.
+        plan: a digest of Lightning's limits and of its model's shapes.
+        settings: a digest of the hyperparameters.
         job, job_file, restarts: the batch job, its $HPCAI_JOB_FILE, and its number of requeues.
         is_first_command: whether no other command had trained in that job's allocation.
         number: how many trainings of the command came before this one in the folder.
@@ -121,6 +123,8 @@ class TrainingRecord(NamedTuple):
     program: str = ""
     command: str = ""
     inputs: str = ""
+    plan: str = ""
+    settings: str = ""
     job: str = ""
     job_file: str = ""
     restarts: int = 0

@@ -45,7 +45,10 @@ slowing the start.
 TASK_VARIABLES = ("SLURM_ARRAY_TASK_ID", "PBS_ARRAY_INDEX", "HPCAI_SWEEP_INDEX")
 """The tasks of an array have one command line, and read their index from one of these."""
 
-_IDENTITY = ("program", "command", "inputs", "job", "job_file", "restarts", "number", "directory")
+_IDENTITY = (
+    *("program", "command", "inputs", "plan", "settings"),
+    *("job", "job_file", "restarts", "number", "directory"),
+)
 """The fields of a record that describe the present start. A resume renews only these."""
 
 
@@ -132,6 +135,13 @@ def is_running(path: Path) -> bool:
     return False
 
 
+def _digest(value: Any) -> str:
+    """Return a digest of a value, without the time stamps in its strings; "" for None."""
+    if value is None:
+        return ""
+    return hashlib.sha256(without_time(ascii(value)).encode()).hexdigest()
+
+
 def describe(record: TrainingRecord) -> str:
     """Return the words for a training in a message.
 
@@ -146,6 +156,10 @@ class Ownership:
     Args:
         folder: where the records lie.
         directory: the one that the program has named for this training's checkpoints, if any.
+        plan, settings: what the framework knows of the training, as values with a stable `repr`.
+            They tell apart experiments that get their options from variables or imported modules.
+            A requeue compares only the plan, since settings may hold the id of a start.
+            None is not compared.
 
     Attributes:
         path, record: this training's record. An earlier start's, if this command continues one.
@@ -154,11 +168,17 @@ class Ownership:
     Raises: UsageError if a record is damaged.
     """
 
-    def __init__(self, folder: Path, directory: str | Path | None = None) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        directory: str | Path | None = None,
+        plan: Any = None,
+        settings: Any = None,
+    ) -> None:
         self.folder = Path(os.path.abspath(folder))
         self._directory = self.relative(directory) if directory else ""
         self._lock = contextlib.ExitStack()
-        self._fresh = self._new_record()
+        self._fresh = self._new_record()._replace(plan=_digest(plan), settings=_digest(settings))
         self.others = {path: self._located(one) for path, one in records_in(self.folder).items()}
         self.path = self._new_path()
         self.record = self._fresh
@@ -262,6 +282,19 @@ class Ownership:
             if self.checkpoint_of(record) and not is_running(path)
         }
 
+    def abandoned(self) -> dict[Path, TrainingRecord]:
+        """Return the records of the trainings that have failed in this process.
+
+        The program has gone on after the error, as a sweep does after a pruned trial, so nothing
+        will resume them. A preempted training is still to resume.
+        """
+        failed = {training.path for training in _ended if training.has_failed}
+        return {
+            path: record
+            for path, record in self.others.items()
+            if path in failed and not record.was_preempted
+        }
+
     def start_afresh(self) -> None:
         """Begin a new record, since this start does not resume the earlier start's checkpoint.
 
@@ -284,12 +317,8 @@ class Ownership:
 
     def begin(self, **changes: Any) -> None:
         """Write the record in this command's name, and hold it until `end`."""
-        for training in _ended:
-            # The program has gone on after the error, as a sweep does after a pruned trial, so the
-            # failed trial's record would stay for ever. A preempted training is still to resume.
-            record = self.others.get(training.path)
-            if training.has_failed and record and not record.was_preempted:
-                self._remove(training.path)
+        for path in self.abandoned():  # or they would stay for ever
+            self._remove(path)
         job_file = self._fresh.job_file
         if job_file:  # job.sh keeps a file that was used, until the job succeeds; see `_is_own`
             with contextlib.suppress(OSError):
@@ -370,7 +399,7 @@ class Ownership:
             self._remove(self.path)
 
     def discard_if_empty(self) -> None:
-        """Delete the record of a training that has failed before its first checkpoint.
+        """Delete the record of a training that has no checkpoint.
 
         There is nothing to resume or to protect, so the record would only litter the folder.
         """
@@ -444,9 +473,12 @@ class Ownership:
         # A restart may skip its finished trainings or repeat them, so a number above 0 identifies
         # no training. Only a directory does.
         has_same_directory = bool(fresh.directory) and fresh.directory == record.directory
-        # Another directory may be this training's under a new id, or the next trial's. In a batch
-        # job Lightning itself would follow its link there, so hpcai does too, with a warning.
-        is_linked = bool(record.links and fresh.job)
+        # Another directory may be this training's under a new id, or the next trial's. Under
+        # Slurm Lightning itself would follow its link there, so hpcai does too, with a warning.
+        is_linked = bool(record.links) and batch_job().scheduler == "slurm"
+        # With other limits the program counts the remaining steps itself, or runs another trial.
+        if fresh.plan not in ("", record.plan) and not is_linked:
+            return False
         may_be_same = is_linked or without_time(fresh.directory) == without_time(record.directory)
         if not (has_same_directory or (may_be_same and fresh.number == record.number == 0)):
             return False
@@ -471,5 +503,6 @@ class Ownership:
         # After Ctrl-C or an error, a start by hand begins anew, as under torchrun. But a job of
         # hpcai submit is meant to finish, and deletes its file only then.
         is_meant_to_go_on = record.was_preempted or os.path.exists(record.job_file)
+        has_same_settings = fresh.settings in ("", record.settings) or is_linked
         # An edited script or configuration makes the same command line another experiment.
-        return is_meant_to_go_on and record.inputs == fresh.inputs
+        return is_meant_to_go_on and record.inputs == fresh.inputs and has_same_settings

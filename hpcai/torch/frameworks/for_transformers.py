@@ -54,7 +54,7 @@ def _watching(train: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(train)
     def watched(self: Any, resume_from_checkpoint: Any = ..., *args: Any, **kwargs: Any) -> Any:
-        folder = TrainerFolder(self.args)
+        folder = TrainerFolder(self.args, self.model)
         is_given = resume_from_checkpoint is not ...
         checkpoint = folder.choose_whole(resume_from_checkpoint if is_given else None, is_given)
         callback = PreemptionCallback(self, folder, checkpoint)
@@ -97,7 +97,7 @@ class RequeueCallback(TrainerCallback):
         trainer = next((one for one in callers if hasattr(one, "callback_handler")), None)
         callbacks = trainer.callback_handler.callbacks if trainer else []
         if self in callbacks and not any(isinstance(one, PreemptionCallback) for one in callbacks):
-            self._added = PreemptionCallback(trainer, TrainerFolder(args))
+            self._added = PreemptionCallback(trainer, TrainerFolder(args, trainer.model))
             callbacks.append(self._added)  # the handler's running loop reaches it
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:

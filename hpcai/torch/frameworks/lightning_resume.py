@@ -13,10 +13,14 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from torch.nn.parameter import is_lazy
+
 from hpcai.common import files, log
+from hpcai.common.batch_job import batch_job
 from hpcai.errors import UsageError
 from hpcai.run.queue import ownership
 from hpcai.run.queue.ownership import Ownership
+from hpcai.run.queue.requeue import without_time
 from hpcai.torch.backend import backends
 from hpcai.torch.frameworks import lightning_files
 from hpcai.torch.frameworks.lightning_state import is_a
@@ -46,6 +50,15 @@ def hiding_claimed_links(parse: Callable[..., Any]) -> Callable[..., Any]:
         return None if model_provided else parse(connector, state_fn, "best", *given)
 
     return parse_and_hide
+
+
+def _plain_values(value: Any) -> Any:
+    """Return the numbers and strings in hyperparameters. An object's repr may hold its address."""
+    if isinstance(value, dict):
+        return sorted((str(key), _plain_values(value[key])) for key in value if type(key) is str)
+    if isinstance(value, (list, tuple)):
+        return [_plain_values(entry) for entry in value]
+    return value if isinstance(value, (int, float, str)) else None
 
 
 class FitOwnership:
@@ -86,7 +99,7 @@ class FitOwnership:
         problem = ""
         if trainer.is_global_zero:
             try:
-                owner = self.owner = Ownership(Path(self._root), self.directory)
+                owner = self.owner = self._read_records()
                 chosen = self._choose(owner, found)
                 is_trusted = owner.vouches_for(os.path.realpath(chosen or found or ""))
             except (UsageError, OSError) as error:
@@ -101,8 +114,20 @@ class FitOwnership:
     def has_unfinished_training(self) -> bool:
         """Return whether this `fit` will probably resume by its record. Not collective."""
         with contextlib.suppress(UsageError):  # `choose` reports it, on all ranks
+            # The model may not be built yet, so its plan and settings cannot be compared.
             return bool(Ownership(Path(self._root), self.directory).checkpoint)
         return False
+
+    def _read_records(self) -> Ownership:
+        """Return the records, once the model is built."""
+        trainer = self._trainer
+        module = trainer.lightning_module
+        # FSDP and DeepSpeed have sharded the model by now, so its shapes depend on the ranks.
+        parameters = () if trainer.strategy.restore_checkpoint_after_setup else module.parameters()
+        shapes = [tuple(one.shape) for one in parameters if not is_lazy(one)]
+        settings = [getattr(one, "hparams", None) for one in (module, trainer.datamodule)]
+        plan = (trainer.max_steps, trainer.max_epochs, shapes)
+        return Ownership(Path(self._root), self.directory, plan, _plain_values(settings))
 
     @contextlib.contextmanager
     def recording(self) -> Iterator[None]:
@@ -152,6 +177,7 @@ class FitOwnership:
             except FileExistsError:  # another job was preempted at the same moment
                 owner.update(links=claimed)
             except OSError as error:
+                owner.update(links=claimed)  # or the link would seem to have been deleted
                 log.warn(f"no link to {path} was made: {error}. The same command needs none")
                 return
 
@@ -161,6 +187,10 @@ class FitOwnership:
 
     def _choose(self, owner: Ownership, found: Any) -> str | None:
         """Return this training's own checkpoint if it takes the place of `found`. On rank 0."""
+        links = [owner.folder / name for name in owner.record.links]
+        # Under Slurm, to delete the links is Lightning's own way to start afresh.
+        if links and not (found or batch_job().restarts or any(map(os.path.lexists, links))):
+            owner.record = owner.record._replace(checkpoint="", links=())
         own = owner.checkpoint
         if own and self._prefers(owner, own, found):
             self._protect_others(owner, found=None)
@@ -205,14 +235,18 @@ class FitOwnership:
                 if owner.relative(found) == record.checkpoint or Path(found).name in record.links:
                     warn_of_takeover(found, record, owner)
                     # In another directory this training branches off, and the other one remains.
-                    if self._keeper_of(Path(found)):
+                    # The logger's version_N is new at each start, so a link goes by named ones.
+                    named = {without_time(one.directory) for one in (record, owner.record)}
+                    if self._keeper_of(Path(found)) or (is_hpc_file and len(named) == 1):
                         owner.take_over(record_path)
                     break
         claimed = {name for record in owner.others.values() for name in record.links}
-        if is_hpc_file and os.path.islink(found) and Path(found).name not in claimed:
-            # Version 0.7 made links without a record.
-            links = (link.name for link in owner.folder.glob(LINKS) if link.is_symlink())
-            self._resumed["links"] = tuple(name for name in links if name not in claimed)
+        claimed.update(owner.record.links)
+        # Version 0.7 made links without a record.
+        links = [link for link in owner.folder.glob(LINKS) if link.is_symlink()]
+        links = [link for link in links if link.name not in claimed]
+        if os.path.realpath(found) in map(os.path.realpath, links):
+            self._resumed["links"] = (*owner.record.links, *(link.name for link in links))
             self._resumed["checkpoint"] = owner.relative(os.path.realpath(found))
 
     def _protect_others(self, owner: Ownership, found: Any) -> None:

@@ -38,12 +38,16 @@ from hpcai.torch.frameworks.trainer_checkpoints import (
 
 RECORD_OF_0_7 = "_hpcai-job.json"
 
+SETTINGS = ("learning_rate", "weight_decay", "seed", "data_seed", "max_steps", "num_train_epochs")
+"""The TrainingArguments that tell experiments apart. None depends on the node or on the start."""
+
 
 class TrainerFolder:
     """A Trainer's output_dir, as one rank sees it. Only rank 0 changes the record."""
 
-    def __init__(self, args: Any) -> None:
+    def __init__(self, args: Any, model: Any = None) -> None:
         self._args = args
+        self._weights = str(getattr(model, "name_or_path", ""))
         self._path = Path(args.output_dir)
         self._marker: Path | None = None
         self._is_root = args.process_index == 0 and not preemption.trains_alone(args.world_size)
@@ -58,11 +62,16 @@ class TrainerFolder:
     def own_checkpoint(self) -> str | None:
         """Return the last checkpoint of this command's unfinished training, never another's.
 
+        What the program has put into `args.resume_from_checkpoint` yields only within one job.
+
         Raises: UsageError if a record is damaged.
         """
         if preemption.trains_alone(self._args.world_size):
             return None
-        return self._read_records().checkpoint
+        owner = self._read_records()
+        is_same_job = owner.record.job_file == os.path.abspath(environment.value_of("JOB_FILE"))
+        has_chosen = getattr(self._args, "resume_from_checkpoint", None) is not None
+        return None if has_chosen and not is_same_job else owner.checkpoint
 
     def choose_whole(self, asked: Any, is_given: bool = False) -> Any:
         """Return `resume_from_checkpoint`, or the one that takes its place. Collective.
@@ -72,7 +81,7 @@ class TrainerFolder:
         Raises: UsageError on all ranks if it is half-written and nothing replaces it, if a record
             is damaged, or if another training's checkpoints cannot be moved.
         """
-        self._may_resume = is_given
+        self._may_resume = is_given and asked is not False
         is_distributed = self._args.world_size > 1 and dist.is_initialized()
         if is_distributed:  # all ranks have listed the folder before rank 0 changes it
             arrived = torch.ones(1, device=self._args.device)  # NCCL's barrier would guess a GPU
@@ -102,6 +111,8 @@ class TrainerFolder:
             self._owner = self._read_records()
             self._make_room(self._owner, self.checkpoint(step) if step else None)
         self._owner.begin()
+        # Stock scripts refuse an output_dir with files but no checkpoint, as a kill would leave it.
+        self._owner.discard_if_empty()
         self._is_recording = True
         with contextlib.suppress(OSError):
             if self._step_of_0_7():
@@ -113,6 +124,8 @@ class TrainerFolder:
         if self._marker == self._path / name:
             return  # its time must stay before that of the files
         self._marker = self._path / name
+        if self._owner and not self._owner.record.checkpoint:
+            self._owner.update()  # the first save; see `begin`
         with contextlib.suppress(OSError):  # the folder may exist only on the node of rank 0
             self._marker.write_text(self._owner.path.name if self._owner else "")
 
@@ -169,6 +182,9 @@ class TrainerFolder:
     def abandon(self, error: BaseException) -> None:
         """Release the record of a training that an error or a preemption has ended."""
         if self._owner is not None and self._is_recording:
+            if self._marker and isinstance(error, SystemExit):
+                # The program has ended its job in `on_save`, so it has written all that it needs.
+                self._owner.update(file_kinds=())
             self._owner.end(error)
             if self._marker is None:  # else the program has left in `on_save`
                 self._owner.discard_if_empty()
@@ -176,7 +192,8 @@ class TrainerFolder:
 
     def _read_records(self) -> Ownership:
         """Return the records, with the marked checkpoints that they lack."""
-        owner = Ownership(self._path, self._path)
+        settings = [getattr(self._args, name, None) for name in SETTINGS]
+        owner = Ownership(self._path, self._path, settings=settings)
         steps = [self._step_of_0_7()] if owner.is_identified else []
         # The job may have ended in `on_save`. In version 0.7 a marker named the job's file.
         names = {owner.path.name, environment.value_of("JOB_FILE") or owner.path.name}
@@ -320,7 +337,7 @@ class TrainerFolder:
         step = next((step for step, path in checkpoints.items() if path.resolve() == target), 0)
         endangered = [path for later, path in checkpoints.items() if later > step]
         if step:  # the first start has copied what the command names
-            endangered = list(itertools.filterfalse(_is_named_by_command, endangered))
+            endangered = list(itertools.filterfalse(self._is_named, endangered))
         # The record's checkpoint need not exist: it may just have been set aside as half-written.
         is_continued = _lies_here(owner.record.checkpoint) and bool(step)
         if not is_continued or (owner.checkpoint and owner.record.step > step):
@@ -343,8 +360,9 @@ class TrainerFolder:
     def _is_unfinished(self, owner: Ownership, checkpoints: list[Path]) -> bool:
         """Return whether a record or the furthest of these shows a training that had not ended."""
         names = {path.name for path in checkpoints}
-        if any(record.checkpoint in names for record in owner.others.values()):
-            return True
+        holders = {path for path, record in owner.others.items() if record.checkpoint in names}
+        if holders:  # to keep each pruned trial would fill the disk, despite save_total_limit
+            return not holders.issubset(owner.abandoned())
         furthest = next(filter(is_whole, checkpoints), None)
         if furthest is None or not owner.is_identified:  # this process has just finished them
             return False
@@ -370,7 +388,7 @@ class TrainerFolder:
         aside = files.make_numbered_folder(self._path, ASIDE_PREFIX)
         owner.move(records, aside.joinpath)  # first, or a kill could leave them another's names
         for path in paths.values():
-            if _is_named_by_command(path):  # as the first weights, which each restart loads again
+            if self._is_named(path):  # as the first weights, which each restart loads again
                 shutil.copytree(path, aside / path.name)
                 continue
             if path.is_symlink():  # a relative one would dangle
@@ -390,18 +408,18 @@ class TrainerFolder:
         )
         return True
 
+    def _is_named(self, checkpoint: Path) -> bool:
+        """Return whether an argument or the model's source is this checkpoint, or a file in it."""
+        command = ownership.this_command()
+        names = [self._weights, *(word.rpartition("=")[2] for word in command.words)]
+        paths = (os.path.realpath(os.path.join(command.directory, name)) for name in names)
+        return any(Path(path).is_relative_to(checkpoint.resolve()) for path in paths)
+
 
 def _is_aside(checkpoint: Path) -> bool:
     return checkpoint.parent.name.startswith(ASIDE_PREFIX) and bool(
         re.fullmatch(r"checkpoint-\d+", checkpoint.name)
     )
-
-
-def _is_named_by_command(checkpoint: Path) -> bool:
-    """Return whether an argument of the program is this checkpoint, or a file in it."""
-    command = ownership.this_command()
-    paths = (os.path.join(command.directory, word.rpartition("=")[2]) for word in command.words)
-    return any(Path(os.path.realpath(path)).is_relative_to(checkpoint.resolve()) for path in paths)
 
 
 def _lies_here(checkpoint: str) -> bool:
