@@ -91,13 +91,13 @@ class RequeueCallback(TrainerCallback):
                     "checkpoint away"
                 )
 
-    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+    def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         """Watch a subclass too whose `train` does not call Trainer's."""
         callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(sys._getframe()))
         trainer = next((one for one in callers if hasattr(one, "callback_handler")), None)
         callbacks = trainer.callback_handler.callbacks if trainer else []
         if self in callbacks and not any(isinstance(one, PreemptionCallback) for one in callbacks):
-            self._added = PreemptionCallback(trainer, TrainerFolder(args, trainer.model))
+            self._added = PreemptionCallback(trainer, TrainerFolder(args, given.get("model")))
             callbacks.append(self._added)  # the handler's running loop reaches it
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:

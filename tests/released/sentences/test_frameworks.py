@@ -116,6 +116,7 @@ def stock(**options):
 
 ALL = [1, 2, 3, 4, 5, 6]
 REST = [4, 5, 6]
+OFFLINE = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
 ONE_RANK = {
     f"OMPI_COMM_WORLD_{name}": value
     for name, value in {"RANK": "0", "SIZE": "1", "LOCAL_RANK": "0", "LOCAL_SIZE": "1"}.items()
@@ -135,7 +136,7 @@ def pbs(job, restarts=0):
 @pytest.fixture(scope="module")
 def forks():
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    variables = TREE.variables() | {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
+    variables = TREE.variables() | OFFLINE
     words = tied([sys.executable, "-c", FORKS])
     with subprocess.Popen(words, env=variables, **pipes) as process:
         yield process
@@ -155,7 +156,8 @@ def program(forks, version, tmp_path):
             variables["HPCAI_JOB_FILE"] = tmp_path / variables["HPCAI_JOB_FILE"]
         given = {name: str(value) for name, value in (variables | {"STOP": stop}).items()}
         given["PATH"] = f"{tmp_path}:{on.variables()['PATH']}"
-        request = [str(tmp_path), on.variables() | ONE_RANK | given, ["train.py", *arguments]]
+        environment = on.variables() | OFFLINE | ONE_RANK | given
+        request = [str(tmp_path), environment, ["train.py", *arguments]]
         print(json.dumps(request), file=forks.stdin, flush=True)
         expected = (85 if stop else 0) if code is None else code
         assert int(forks.stdout.readline()) == expected, (tmp_path / "log").read_text()[-4000:]
