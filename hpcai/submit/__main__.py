@@ -134,6 +134,9 @@ class SubmitOptions:
     sweep: Sequence[str] = option(
         (), "an array job; may be repeated", action="append", metavar="OPTION=V,V,..."
     )
+    fill_command: bool = option(
+        False, "with --sweep: replace {task} and {OPTION} in your program's command line too"
+    )
     max_parallel: int | None = option(
         None, "run at most N tasks of --sweep at once (default: no limit)", _count, metavar="N"
     )
@@ -201,6 +204,11 @@ def _training(args: SubmitOptions, training: list[str]) -> _Submission:
     A mistake that the job itself finds costs a wait in the queue, so the trainer's options, data
     and folders are all checked here.
     """
+    if args.fill_command:
+        raise UsageError(
+            "--fill-command: expected a program after --, got options of hpcai.train, whose tasks "
+            "get their own directories; leave --fill-command out"
+        )
     if args.log_dir:
         raise UsageError(
             "--log-dir: expected a program after --, got options of hpcai.train; give --run-dir "
@@ -254,6 +262,7 @@ def _program(args: SubmitOptions, command: list[str]) -> _Submission:
     notes += checks.check_torch_program(command, job.site, args.check_resume)
     job, gpu_notes = _with_cores(*_with_gpus(job, []))
     text = script.program(job)
+    notes += pattern.unfilled_warnings(job)
     # After script.program, which refuses texts such as a NUL that the checks would hand to bash.
     if job.checkpoints:
         notes += pattern.check(job)
@@ -453,11 +462,12 @@ def _check_combination(args: SubmitOptions) -> None:
             "--check-at, --check-steps, --check-time: expected --check-resume, got a real job; "
             "add --check-resume"
         )
-    if args.max_parallel and not args.sweep:
-        raise UsageError(
-            "--max-parallel: expected a sweep, got a single job; add --sweep, or leave "
-            "--max-parallel out"
-        )
+    for name in ("max_parallel", "fill_command"):
+        if getattr(args, name) and not args.sweep:
+            raise UsageError(
+                f"{flag(name)}: expected a sweep, got a single job; add --sweep, or leave "
+                f"{flag(name)} out"
+            )
 
 
 def _print(script: str) -> None:
@@ -529,6 +539,7 @@ def _job(
         restart_args=torch_options.split_arguments(args.restart_args),
         save_signal=args.save_signal,
         save_command=args.save_command,
+        fills_command=args.fill_command,
         resubmits=args.resubmit,
     )
     # HPCAI_SITE comes first, as in the batch script.

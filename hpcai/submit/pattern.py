@@ -23,7 +23,10 @@ SEARCH_S = 30
 
 
 def of_task(job: BatchJob, task: int) -> BatchJob:
-    """Return a program's job with a task's values for {task} and {OPTION}, wherever they stand.
+    """Return a program's job with a task's values for {task} and {OPTION}.
+
+    The command line is filled only on request, since braces there may be the program's own
+    templates, as in a prompt or a file name.
 
     Raises: UsageError if a value would not stay text in --save-command.
     """
@@ -51,11 +54,24 @@ def of_task(job: BatchJob, task: int) -> BatchJob:
 
     # A value must stay text: no wildcard in the pattern, and no command in the line of bash.
     return job._replace(
-        arguments=list(map(filled, job.arguments)),
+        arguments=list(map(filled, job.arguments)) if job.fills_command else job.arguments,
         checkpoints=filled(job.checkpoints, glob.escape),
         restart_args=list(map(filled, job.restart_args)),
         save_command=filled(job.save_command, shlex.quote),
     )
+
+
+def unfilled_warnings(job: BatchJob) -> list[str]:
+    """Return a warning if a sweep's command line has a placeholder that stays text."""
+    if job.fills_command or not job.tasks:
+        return []
+    filled = of_task(job._replace(fills_command=True), 0).arguments
+    words = [word for word, new in zip(job.arguments, filled, strict=True) if word != new]
+    return [
+        f"warning: all tasks get {word!r} as it is. Unless the program fills in the braces itself, "
+        "they may overwrite each other's files: cancel the job, and add --fill-command"
+        for word in words[:1]
+    ]
 
 
 def _ends_in_quotes(line: str) -> bool:

@@ -49,6 +49,8 @@ class BatchJob(NamedTuple):
     restart_args: Sequence[str] = ()
     save_signal: str = ""
     save_command: str = ""
+    fills_command: bool = False
+    """Whether {task} and {OPTION} in a program's command line are hpcai's, not the program's."""
     resubmits: bool = False
     """Whether a job of Slurm submits itself again, in place of a requeue."""
 

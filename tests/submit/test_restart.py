@@ -335,6 +335,7 @@ def test_a_task_stops_on_a_file_and_its_value_stays_text(allocation):
         f"--sweep=case={value},b",
         "--checkpoints={case}*.chk",
         "--save-command=touch STOP-{case}",
+        "--fill-command",
     ]
     more = {"strike": signal.SIGUSR1, "SLURM_ARRAY_TASK_ID": "0", "arguments": ["{case}"]}
     assert allocation(program, *options, **more)[::2] == (0, "requeue 41\n")

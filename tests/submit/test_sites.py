@@ -127,7 +127,9 @@ def test_a_program_is_started_by_the_mpi_that_it_is_linked_to(monkeypatch, tmp_p
 def test_each_task_of_a_sweep_has_its_values_in_its_command(capsys, monkeypatch, tmp_path):
     monkeypatch.setattr("sys.executable", "python")
     words = ["true", "out/{seed}-{task}", "{epoch}", "${seed}"]
-    text = run(capsys, "--dry-run", "--sweep=seed=5,6", "--", *words)[1]
+    assert "add --fill-command" in run(capsys, "--dry-run", "--sweep=seed=5,6", "--", *words)[2]
+    _, text, err = run(capsys, "--dry-run", "--sweep=seed=5,6", "--fill-command", "--", *words)
+    assert not err
     script_run(monkeypatch, tmp_path, 'echo "${@:5}" > words', text=text, SLURM_ARRAY_TASK_ID="1")
     assert Path("words").read_text() == "out/6-1 {epoch} ${seed} --seed=6\n"
 
