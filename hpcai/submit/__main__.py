@@ -386,6 +386,9 @@ def _submit(args: SubmitOptions, words: list[str]) -> int:
     if args.check_resume:
         prepare = _resume_check
     submission = prepare(args, words)
+    # HPCAI_SITE comes first, as in the batch script.
+    if problem := site_file.problem(os.environ.get("HPCAI_SITE") or submission.job.site):
+        _say(f"warning: {problem}")
     if commands.is_shadowed():
         _say(
             f"warning: the job's Python will import {Path('hpcai').absolute()}, not this hpcai; "
@@ -542,9 +545,6 @@ def _job(
         fills_command=args.fill_command,
         resubmits=args.resubmit,
     )
-    # HPCAI_SITE comes first, as in the batch script.
-    if problem := site_file.problem(os.environ.get("HPCAI_SITE") or job.site):
-        raise UsageError(problem)
     scheduler.check(job)
     return job
 

@@ -20,6 +20,10 @@ while read -r -d ''; do of_user+=("$REPLY"); done < <(env -0 | grep -z '^[[:lowe
 
 become() { # COMMAND, with the user's variables
     if ((${#of_user[@]})); then local -x "${of_user[@]}"; fi
+    if declare -F -- "$1" >/dev/null; then # site.sh may wrap the launcher, which exec would skip
+        "$@"
+        exit
+    fi
     exec "$@"
 }
 

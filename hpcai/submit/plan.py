@@ -63,7 +63,7 @@ def statements(
     if launcher == "mpirun" and command:
         planned.command[0], warnings = _mpirun_for(command, args, variables.get("PATH", ""))
         notes += warnings
-    # Checked again for scripts that were submitted by hand. It has already run, so only warn.
+    # Checked again for scripts that were submitted by hand.
     if problem := site_file.problem(args.site):
         notes.append(f"warning: {problem}")
     device_flags = []
@@ -96,9 +96,11 @@ def statements(
         yield from answer.assign(tells_when_ready=1)
     changes = dict(planned.variables)
     # After sbatch --export=NONE, srun would give the ranks neither site.sh's variables nor ours.
-    changes |= {
-        name: "ALL" for name in ("SLURM_EXPORT_ENV", "SRUN_EXPORT_ENV") if name in variables
-    }
+    # The values in --export=NAME=VALUE still win, and a choice in site.sh stands.
+    for name in ("SLURM_EXPORT_ENV", "SRUN_EXPORT_ENV"):
+        exported = variables.get(name, "ALL")
+        if exported.partition(",")[0] != "ALL" and name not in facts.of_site:
+            changes[name] = f"ALL,{exported}" if "=" in exported else "ALL"
     if timeout := variables.get("OPENBLAS_THREAD_TIMEOUT"):
         # `import hpcai` has set it here. In a user's program that may come after numpy's import.
         changes["OPENBLAS_THREAD_TIMEOUT"] = timeout

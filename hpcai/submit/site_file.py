@@ -1,7 +1,8 @@
 """Checks site.sh. No scheduler sees this file, and bash goes on after its errors.
 
 site.sh holds the user's modules and variables, and every batch script sources it. A misread file
-would start the ranks in the wrong environment.
+may start the ranks in the wrong environment. That is only a warning: the faulty line may not
+matter, and the user can correct the file while the job waits.
 """
 
 from __future__ import annotations
@@ -11,7 +12,10 @@ import re
 import subprocess
 from pathlib import Path
 
+from hpcai.common.log import advisory
 
+
+@advisory(str)  # the job's Python may be in a container without bash
 def problem(path: str) -> str:
     """Return why bash would misread the file, and the cure; "" if it would not, or is absent."""
     try:

@@ -34,17 +34,24 @@ SITES = {
 
 
 @pytest.mark.parametrize("case", SITES)
-def test_a_site_file_that_bash_would_misread_is_refused(capsys, case):
+def test_a_site_file_that_bash_would_misread_gets_a_warning(capsys, case):
     content, words = SITES[case]
     Path("site.sh").write_bytes(content)
     code, _, err = run(capsys, "--dry-run", "--site=site.sh", "--", "true")
-    assert (code, "site.sh" in err) == (2 * bool(words), bool(words))
+    assert (code, "site.sh" in err) == (0, bool(words))
     assert words in err
 
 
-def test_the_ranks_get_the_environment_after_export_none(monkeypatch, tmp_path):
-    script_run(monkeypatch, tmp_path, "echo $SLURM_EXPORT_ENV > export", SLURM_EXPORT_ENV="NONE")
-    assert Path("export").read_text() == "ALL\n"
+def test_the_check_of_a_site_file_needs_no_bash(monkeypatch):
+    Path("site.sh").write_text("export A=1\n")
+    monkeypatch.setenv("PATH", "/nowhere")
+    assert planned(["mine.py"], site="site.sh")[0][0] == "mpirun"
+
+
+@pytest.mark.parametrize("given, expected", [("NONE", "ALL"), ("A,B=1", "ALL,A,B=1")])
+def test_the_ranks_get_the_environment_after_export_none(monkeypatch, tmp_path, given, expected):
+    script_run(monkeypatch, tmp_path, "echo $SLURM_EXPORT_ENV > export", SLURM_EXPORT_ENV=given)
+    assert Path("export").read_text() == f"{expected}\n"
 
 
 def test_the_ranks_get_the_variables_of_a_strict_site_file(monkeypatch, tmp_path):
