@@ -58,12 +58,15 @@ def mpirun_of(library: Path, version: str) -> Path | None:
     return None
 
 
-def is_of_open_mpi(mpirun: str) -> bool:
-    """Return whether a launcher calls itself Open MPI's.
+def fits(mpirun: str, version: str) -> bool | None:
+    """Return whether a launcher is of a library's family; None if it does not tell its own.
 
-    Older versions give the name of their runtime, OpenRTE.
+    Older versions of Open MPI give the name of their runtime, OpenRTE. A path without a slash is
+    the name of a function of bash, which cannot be asked from here.
     """
-    return bool(re.search("Open MPI|OpenRTE", _output(mpirun, "--version")))
+    text = _output(mpirun, "--version") if os.sep in mpirun else ""
+    family = re.search(r"(Open MPI|OpenRTE)|HYDRA|Intel\(R\) MPI", text)
+    return bool(family[1]) == ("Open MPI" in version) if family else None
 
 
 def _executable(command: Sequence[str]) -> str:

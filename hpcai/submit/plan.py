@@ -118,22 +118,23 @@ def _mpirun_for(command: Sequence[str], args: HostFacts, path: str) -> tuple[str
     # Whether the mpirun on PATH is the one beside Python, in the directory that the script has put
     # first. If site.sh has put another before that, the user has chosen.
     is_pythons = Path(args.mpirun).parent == Path(folder) == Path(sys.executable).parent
+    users = shutil.which("mpirun", path=users_path)
     if linked := library.linked(command):
         own = library.mpirun_of(linked, args.library)
-        # Python's mpirun is first on PATH only through the script, so prefer the user's.
-        if own is None and is_pythons:
-            return shutil.which("mpirun", path=users_path) or "mpirun", []
-        # No better one is known, or the one on PATH is already the library's own.
-        if own is None or (args.mpirun and own.samefile(args.mpirun)):
-            return "mpirun", []
         # One that the user has chosen, such as a site's wrapper, stays unless it cannot be right.
-        is_open_mpi = "Open MPI" in args.library
-        is_chosen = bool(args.mpirun) and not is_pythons
-        fits = is_chosen and library.is_of_open_mpi(args.mpirun) == is_open_mpi
-        return "mpirun" if fits else str(own), []
+        if args.mpirun and not is_pythons:
+            is_wrong = own is not None and library.fits(args.mpirun, args.library) is False
+            return str(own) if is_wrong else "mpirun", []
+        if own is not None:
+            return "mpirun" if is_pythons and own.samefile(args.mpirun) else str(own), []
+        # Python's mpirun is first on PATH only through the script, so prefer the user's. But the
+        # program may bring a copy of Python's library, and the user's be of another MPI.
+        if is_pythons and users:
+            is_wrong = library.fits(args.mpirun, args.library) is False
+            return users if is_wrong or library.fits(users, args.library) else "mpirun", []
+        return "mpirun", []
     # A command such as a shell script does not show its MPI. If there are two to choose from, the
     # wrong one would fail in silence, so warn. For a Python program, Python's mpirun is right.
-    users = shutil.which("mpirun", path=users_path)
     if (
         is_pythons
         and users
