@@ -139,12 +139,20 @@ RULES = (
         code=2,
     ),
     # The program uses the signal as a time budget. A requeue would train from step 0 again. Only 0
-    # shows that: a program that lets the stop through may load the checkpoint itself.
+    # shows that: a program that lets the stop through may load the checkpoint itself. With
+    # --checkpoints the user has said that a restart resumes, whatever the first start was told.
     RequeueRule(
-        'a training with `resume="never"` was stopped, and the program ends with 0',
-        lambda end: end.client == "stopped" and not end.can_resume and end.code == 0,
+        'a training with `resume="never"` was stopped, and a program without `--checkpoints` ends '
+        "with 0",
+        lambda end: (
+            end.kind != "checkpoints"
+            and end.client == "stopped"
+            and not end.can_resume
+            and end.code == 0
+        ),
         "finish",
-        f"{_ENDED}; not requeued, since its stopped run does not resume",
+        f"{_ENDED}; warning: its stopped run has steps left, but does not resume, so the job is "
+        'not requeued. For a requeue, pass resume="auto", or exit with 85',
     ),
     # The record counts, since frameworks change the exit code: Hydra turns 85 into 1, and a sweep
     # may swallow the stop and end with 0. The trainer ends with 85 only after a save, so that code
