@@ -97,6 +97,11 @@ class SubmitOptions:
         "your program's own checkpoints, as in 'out/**/*.pt'; it is requeued while it writes more",
         metavar="PATTERN",
     )
+    checkpoint_order: str = option(
+        "auto",
+        "which of --checkpoints is the newest; time trusts the files' times, whatever their names",
+        choices=("auto", "time"),
+    )
     restart_args: str = option(
         "",
         "arguments to append if there is a checkpoint, as --restart-args='--resume {checkpoint}'",
@@ -452,7 +457,8 @@ def _check_combination(args: SubmitOptions) -> None:
                     f"give --{command} instead"
                 )
     schedulers.check_launcher(args.launcher, args.scheduler)
-    pattern_options = (args.restart_args, args.save_signal, args.save_command)
+    has_order = args.checkpoint_order != "auto"
+    pattern_options = (args.restart_args, args.save_signal, args.save_command, has_order)
     # `is not None` also catches --checkpoints with an empty value.
     needs_pattern = any(pattern_options) or args.checkpoints is not None
     if needs_pattern and not args.checkpoints:
@@ -539,6 +545,7 @@ def _job(
         scheduler=args.scheduler,
         select=args.select,
         checkpoints=args.checkpoints or "",
+        checkpoint_order=args.checkpoint_order,
         restart_args=torch_options.split_arguments(args.restart_args),
         save_signal=args.save_signal,
         save_command=args.save_command,

@@ -78,7 +78,7 @@ decide() { # EVENT: do what supervise.py answers. Return only to launch, with th
     if ! ask supervise "event kind scheduler job first_job task log job_file restarts max_restarts
         submitter directives state account signals seconds_left seconds_used problem code launcher
         elastic library nodes has_lost_node finished_code seconds_run was_stopped checkpoints
-        command_digest save_signal save_command signal_seconds" -- "${restart_args[@]}" </proc/$$/environ; then
+        checkpoint_order command_digest save_signal save_command signal_seconds" -- "${restart_args[@]}" </proc/$$/environ; then
         say "error: ${python[*]} could not decide on a requeue; the same command goes on"
         exit $((code ? code : 1))
     fi
@@ -323,7 +323,8 @@ run_training() { run training -m hpcai.train "$@" --resume auto; } # last, so th
 
 run_program() { run program "$@"; }
 
-# The script also sets checkpoints, restart_args, save_signal and signal_seconds, and may set save_command.
+# The script also sets checkpoints, restart_args, save_signal and signal_seconds. One of version 0.7
+# lacks save_command and checkpoint_order.
 run_with_checkpoints() { run checkpoints "$@"; }
 
 run_resume_check() { # -m hpcai.torch OPTIONS: start it again, in this allocation, while it exits with 85

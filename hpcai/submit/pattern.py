@@ -140,8 +140,8 @@ def check(job: BatchJob) -> list[str]:
         with globbing.within(SEARCH_S):
             for task, flags in zip(tasks or [job], job.tasks or [()], strict=True):
                 notes += _about_existing(task, [*task.arguments, *flags])
-    except TimeoutError as error:
-        # Only a warning, since the job has more time for its own search.
+    except OSError as error:
+        # Only a warning, since the job searches again, with more time and from another node.
         notes.append(f"warning: {error}")
     return notes
 
@@ -152,7 +152,7 @@ def _about_existing(job: BatchJob, command: Sequence[str]) -> list[str]:
     The job would log the same doubts, but at submission the user can still act on them.
     """
     record = search.read_record(job.folder or "", job.checkpoints)
-    listing = search.find(job.checkpoints, record)
+    listing = search.find(job.checkpoints, record, trusts_times=job.checkpoint_order == "time")
     if not listing.found:
         return []
     # The same digest as job.sh's command_digest, which the record holds.

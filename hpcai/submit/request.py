@@ -46,6 +46,7 @@ class BatchJob(NamedTuple):
     """Further resources of each of PBS's chunks."""
     checkpoints: str = ""
     """The pattern of a program's own checkpoints."""
+    checkpoint_order: str = "auto"
     restart_args: Sequence[str] = ()
     save_signal: str = ""
     save_command: str = ""
@@ -112,6 +113,7 @@ class LaunchReport:
     finished_code: str = option("", "the exit code of finished.py")
     was_stopped: str = option("", "not empty if the script has stopped the program")
     checkpoints: str = option("", "the pattern of the program's own checkpoints")
+    checkpoint_order: str = option("", "as the option of hpcai.submit")
     command_digest: str = option("", "of the program's command line")
     save_signal: str = option("", "as the option of hpcai.submit")
     save_command: str = option("", "as the option of hpcai.submit")

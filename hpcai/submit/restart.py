@@ -36,6 +36,7 @@ class Restarts:
         command_digest: str,
         arguments: Sequence[str],
         has_ended: bool,
+        trusts_times: bool,
     ) -> None:
         """Read the record, and search for the checkpoints.
 
@@ -45,7 +46,9 @@ class Restarts:
             command_digest: of the program's command line, to warn if another experiment continues.
             arguments: the words of --restart-args.
             has_ended: whether the program has only just ended, so that file times are its own.
+            trusts_times: whether the user has chosen --checkpoint-order time.
         """
+        self._trusts_times = trusts_times
         self._log_dir = os.path.dirname(job_file)
         self._pattern = checkpoints
         self._arguments = arguments
@@ -60,7 +63,7 @@ class Restarts:
             # Its program has run since that record was written, so changed files count as its work.
             if of_0_7.seen:
                 record = of_0_7._replace(is_running=True)
-        self._listing = search.find(checkpoints, record, is_witnessed=has_ended)
+        self._listing = search.find(checkpoints, record, has_ended, trusts_times)
         self._record = record._replace(job=job_file)
         self._usable = [one for one in self._listing.found if one.version not in record.rejected]
         self._has_saved = bool(self._usable) and self._usable[-1].version not in record.seen
@@ -114,7 +117,7 @@ class Restarts:
         elif record.fallbacks and (record.fallbacks >= MAX_FALLBACKS or not self._may_go_back()):
             why_not = "from the newer ones too. See its error above, and check --restart-args"
         elif not self._may_go_back():
-            why_not = f"no lower number of its series comes just before it. {advice}"
+            why_not = f"only a best checkpoint, or none, comes just before it. {advice}"
         return record.checkpoint, record.failures, why_not
 
     def retry(self) -> Iterator[AnswerLine]:
@@ -167,14 +170,17 @@ class Restarts:
             yield self._keep(rival)
 
     def _may_go_back(self) -> bool:
-        """Return whether the checkpoint before the newest has a lower number of the same series.
+        """Return whether there is a checkpoint before the newest, from which to restart.
 
-        From any other, such as best.pt, the program could overwrite a newer one, such as last.pt.
+        A best.pt may be far behind last.pt, and an error is no proof that last.pt is damaged. So
+        the job rather fails, unless the user has said that only times count.
         """
         if len(self._usable) < 2:
             return False
         *_, before, newest = self._usable
-        return before.series == newest.series and before.numbers < newest.numbers
+        return (
+            self._trusts_times or before.series == newest.series or not search.is_best(before.path)
+        )
 
     def _warnings(self) -> Iterator[AnswerLine]:
         """Yield a line of the log for each doubt that the newest checkpoint is the right one."""

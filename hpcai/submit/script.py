@@ -185,6 +185,7 @@ def _restart_settings(job: BatchJob) -> list[str]:
         return []
     return [
         f"checkpoints={quote(job.checkpoints)}",
+        f"checkpoint_order={quote(job.checkpoint_order)}",
         f"restart_args=({join(job.restart_args)})",
         f"save_signal={quote(job.save_signal)}",
         f"save_command={quote(job.save_command)}",

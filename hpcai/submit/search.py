@@ -7,7 +7,7 @@ evaluation changes them. So the order follows from
     2. the numbers within a *series*: the paths that differ only in their digits,
     3. the times.
 
-No file of the program is changed.
+With --checkpoint-order time, only the record and the times count. No file of the program is changed.
 
 Terms: a *version* is a checkpoint's time, size and real path, which any write or `touch` changes. A
 *fingerprint* is a hash of samples of its data, which a copy shares. Its *content* is the
@@ -22,6 +22,7 @@ import hashlib
 import itertools
 import os
 import re
+import subprocess
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -72,6 +73,11 @@ class FoundCheckpoint(NamedTuple):
     def series(self) -> str:
         """The path without its numbers. Only within a series are numbers comparable."""
         return _NUMBER.sub("#", self.path)
+
+    @property
+    def last_change_ns(self) -> int:
+        """The latest time of any of its files."""
+        return _time_of(self.version)
 
     @property
     def fractions(self) -> list[float]:
@@ -152,7 +158,8 @@ class OrderedCheckpoints(NamedTuple):
             reason = "by its number" if newest in self.unseen else "by the order of writing"
             yield (
                 f"{later[-1].path!r} has a later time than {newest.path!r}, as after a copy. The "
-                f"job resumes from {newest.path!r}, which is the newest {reason}. {advice}"
+                f"job resumes from {newest.path!r}, which is the newest {reason}. If the times "
+                "are right, cancel the job, and add --checkpoint-order time"
             )
         elif rival := self.rival():
             yield (
@@ -170,10 +177,13 @@ class OrderedCheckpoints(NamedTuple):
             )
 
 
-def find(pattern: str, record: PatternRecord, is_witnessed: bool = False) -> OrderedCheckpoints:
+def find(
+    pattern: str, record: PatternRecord, is_witnessed: bool = False, trusts_times: bool = False
+) -> OrderedCheckpoints:
     """Return the checkpoints in their order. Raises: OSError.
 
     is_witnessed: whether the program has only just ended, so that nobody has copied its files.
+    trusts_times: whether the user has said that names and contents tell no order.
 
     Each checkpoint gets a place, a known one from the record. `_in_order` breaks the ties.
     """
@@ -183,13 +193,35 @@ def find(pattern: str, record: PatternRecord, is_witnessed: bool = False) -> Ord
     contents = {one: known.get(one.version) or _content(one) for one in found}
     places = _known_places(contents, record)
     unseen = set(found) - places.keys()
+    by_version = {version: place for place, version in enumerate(record.seen)}
+    if trusts_times:
+        # What the record lacks was written since, whatever its node's clock said.
+        new = len(record.seen)
+        found.sort(
+            key=lambda one: (
+                by_version.get(one.version, new),
+                one.last_change_ns,
+                one.numbers,
+                one.path,
+            )
+        )
+        return OrderedCheckpoints(
+            found, [contents[one] for one in found], unseen, True, is_witnessed
+        )
     known_paths = {content.partition(" ")[2] for content in record.contents}
     # New data under a known path shows slots, but only in a series of several: a lone last.pt is
     # always overwritten.
     overwritten = {one.series for one in unseen if contents[one].partition(" ")[2] in known_paths}
     has_reused = sum(one.series in overwritten for one in found) > len(overwritten)
-    # After a fallback a program also overwrites the checkpoint that was skipped.
-    reuses_names = record.reuses_names or (has_reused and not record.rejected)
+    # Numbers also tell no order once a job has written a lower one after a higher one.
+    recorded = sorted((one for one in found if one.version in by_version), key=places.__getitem__)
+    has_fallen = any(
+        earlier.numbers > later.numbers
+        for series in _by_series(recorded)
+        for earlier, later in itertools.pairwise(series)
+    )
+    # After a fallback a program also overwrites the checkpoint that was skipped, or saves below it.
+    reuses_names = record.reuses_names or ((has_reused or has_fallen) and not record.rejected)
 
     last = len(record.seen) - 1
     usable = (one for one, place in places.items() if one.version not in record.rejected)
@@ -201,6 +233,8 @@ def find(pattern: str, record: PatternRecord, is_witnessed: bool = False) -> Ord
         # Larger numbers pass for slots only just after a launch, when no copy can have set the
         # times.
         is_ring = reuses_names or _may_be_slots(series, may_be_many=is_witnessed)
+        if is_witnessed and not is_ring:
+            is_ring = _numbers_fall([one for one in series if one in unseen])
         # Times order slots only if a job wrote them. Otherwise they may be the times of a copy.
         if record.is_running and is_ring:
             by_times.add(series[0].series)
@@ -237,6 +271,9 @@ def _known_places(
     # A series of one has no numbers to tell its versions apart, as with last.pt.
     sizes = Counter(one.series for one in contents)
     newest_rank = _rank_of_name(record.seen[-1]) if record.seen else 0
+    # If all checkpoints share a fingerprint, it misses what a step changes. The largest file of a
+    # directory may hold only frozen weights.
+    is_blind = len(by_fingerprint) == 1 < len(by_content)
     places = {}
     for one, content in contents.items():
         place = by_content.get(content, by_fingerprint.get(_fingerprint(content)))
@@ -247,7 +284,10 @@ def _known_places(
         # file such as last.pt that was rewritten during a job counts as new, if its name outranks
         # the name of the record's newest. Its path must be known: under a new path it is a copy.
         may_be_new = record.is_running and content in by_content and sizes[one.series] == 1
-        if place is not None and not (may_be_new and _rank_of_name(one.path) > newest_rank):
+        if place is None or (may_be_new and _rank_of_name(one.path) > newest_rank):
+            continue
+        is_rewritten = record.is_running and one.modified_ns > _time_of(record.seen[place])
+        if not (is_blind and is_rewritten):
             places[one] = place
     return places
 
@@ -316,13 +356,45 @@ def _may_be_slots(series: Sequence[FoundCheckpoint], may_be_many: bool = True) -
     return all(len(set(column)) == 1 or max(column) <= highest for column in columns)
 
 
+def _numbers_fall(series: Sequence[FoundCheckpoint]) -> bool:
+    """Return whether the program has written a lower number after a higher one.
+
+    A number may be a falling temperature, or a time of day. A `touch` gives the same modification
+    times, but leaves the times of creation in the numbers' order. Where the file system does not
+    keep those, the modification times count, and the higher number is a rival.
+    """
+    by_numbers = sorted(series, key=lambda one: (one.numbers, one.modified_ns))
+    return any(
+        lower.modified_ns > higher.modified_ns
+        and not 0 < _created_ns(lower.main_file) <= _created_ns(higher.main_file)
+        for lower, higher in itertools.pairwise(by_numbers)
+    )
+
+
+def _created_ns(file: str) -> int:
+    """Return a file's birth time, which os.stat lacks on Linux; 0 if it is not known."""
+    with unless_absent():  # a container may lack the command
+        done = subprocess.run(["stat", "-Lc", "%.9W", file], capture_output=True, check=False)
+        return int(re.sub(rb"\D", b"", done.stdout) or 0)
+    return 0
+
+
+def _time_of(version: str) -> int:
+    return int(version.partition(" ")[0])
+
+
+def is_best(path: str) -> bool:
+    """Return whether a name says that a metric has chosen the checkpoint, as best.pt does."""
+    return "best" in os.path.basename(path).lower()
+
+
 def _rank_of_name(path: str) -> int:
     """Return 1 for a name such as last.pt, -1 for one such as best.pt or a backup's, and else 0.
 
     A best checkpoint or a backup may be written last and still hold an earlier step.
     """
     name = os.path.basename(path)
-    if _BACKUP.search(name) or "best" in name.lower():
+    if _BACKUP.search(name) or is_best(path):
         return -1
     return 1 if _LATEST.search(name) else 0
 

@@ -253,7 +253,12 @@ def _restarts(report: LaunchReport, arguments: Sequence[str]) -> Restarts:
     with globbing.within(min(max(left_s / 2, least_s), most_s)):
         has_ended = report.event == "end"
         return Restarts(
-            report.job_file, report.checkpoints, report.command_digest, arguments, has_ended
+            report.job_file,
+            report.checkpoints,
+            report.command_digest,
+            arguments,
+            has_ended,
+            trusts_times=report.checkpoint_order == "time",
         )
 
 

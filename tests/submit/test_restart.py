@@ -89,8 +89,8 @@ HISTORIES = {
     "failure=20 failure",
     "the only one fails": "a@1 start=a failure=a failure",
     "last and best": "best@3 last@90 start=last failure=last failure",
-    "another lies between": "10@1 last@2 20@3 start=20 failure=20 failure",
-    "two take turns": "start 2@1 1@2 time-limit start=1 failure=1 failure submit start=1 2@3 "
+    "another lies between": "10@1 last@2 20@3 start=20 failure=20 failure=last",
+    "two take turns": "start 2@1 1@2 time-limit start=1 failure=1 failure=2 submit start=1 2@3 "
     "time-limit start=2",
     "touched in the queue": "start best@1 last@2 preemption ~best start=last",
     "touched before a kill": "10@1 20@2 start=20 ~10 start=20",
@@ -153,6 +153,8 @@ def kept():
 @pytest.mark.smoke
 @pytest.mark.parametrize("case", HISTORIES)
 def test_decisions(beside_logs, case):
+    if case == "touched while it runs" and not search._created_ns("."):
+        pytest.skip("needs a file system with creation times")
     job = "job"
     for word in HISTORIES[case].split():
         if "@" in word:
@@ -233,6 +235,21 @@ def test_a_directory_that_cannot_be_listed_is_not_taken_for_empty(beside_logs, m
     save("10")
     monkeypatch.setattr(os, "scandir", mock.Mock(side_effect=OSError(errno.ESTALE, "stale")))
     assert decide("start")[0] == "ends"
+
+
+def test_a_failed_search_does_not_refuse_the_job(beside_logs, capsys, monkeypatch):
+    monkeypatch.setattr(search, "expand", mock.Mock(side_effect=OSError(errno.ESTALE, "stale")))
+    code, _, err = run(capsys, "--dry-run", "--checkpoints=*", "--", "true")
+    assert (code, "stale" in err) == (0, True)
+
+
+def test_without_creation_times_a_touch_counts_but_costs_no_file(beside_logs, monkeypatch):
+    monkeypatch.setattr(search, "_created_ns", lambda _: 0)
+    decide("start")
+    save("10", 3)
+    save("20", 2)
+    assert "has a higher number" in decide("preemption")[1]
+    assert (decide("start")[0], kept()) == ("10", ["20 2"])
 
 
 def test_a_program_that_rewrites_its_checkpoints_gets_a_warning(beside_logs):
@@ -407,6 +424,9 @@ def test_a_restart_that_dies(allocation, words, more, code, launches):
     "line, message",
     [
         ("--save-signal=USR2 -- true", "expected a pattern"),
+        ("--checkpoint-order=time -- true", "expected a pattern"),
+        ("--fill-command -- true", "expected a sweep"),
+        ("--fill-command --sweep=lr=1,2 -- --epochs=1", "expected a program"),
         ("--checkpoints= -- true", "expected a pattern"),
         ("--checkpoints=a -- --epochs=1", "expected a program"),
         ("--checkpoints=a --save-signal=KILL -- true", "USR2"),
