@@ -37,7 +37,7 @@ from hpcai.common.options import flag, option
 from hpcai.common.text import counted, one_line
 from hpcai.common.version import PACKAGE_DIR
 from hpcai.errors import HpcaiError, UsageError
-from hpcai.submit import checks, gpus, pattern, schedulers, script, site_file, sweep
+from hpcai.submit import checks, gpus, pattern, schedulers, script, site_file, slurm, sweep
 from hpcai.submit.durations import seconds
 from hpcai.submit.request import BatchJob
 from hpcai.submit.schedulers import SCHEDULERS
@@ -588,8 +588,8 @@ def _writing_script(path: Path, text: str) -> Iterator[Path]:
         temporary.write_text(text, encoding="utf-8")
     try:
         yield path
-    except UsageError:
-        # Only a UsageError is undone: after another error the job may be queued, and needs the
+    except (UsageError, slurm.Refused):
+        # Only a refusal is undone: after another error the job may be queued, and needs the
         # folder for its log. A failure to tidy up must not hide the scheduler's message.
         with contextlib.suppress(OSError):
             if previous_script is None:

@@ -20,6 +20,7 @@ from hpcai import released
 from hpcai.comm import asks_help, rank_failure
 from hpcai.common import program_files, torch_options
 from hpcai.common.commands import COMMANDS, module_of
+from hpcai.common.log import advisory
 from hpcai.common.text import did_you_mean
 from hpcai.common.version import PACKAGE_DIR
 from hpcai.data import sharding, sources
@@ -168,8 +169,8 @@ def program_name(command: Sequence[str]) -> str:
             "write -- FILE.py"
         )
     is_python = re.fullmatch(r"python[\d.]*", Path(first_word).name)
-    # `python train.py` is named and checked as train.py. Python's own options, as in `python -u
-    # train.py`, are not parsed, so only Python itself is checked then.
+    # `python train.py` is named and checked as train.py. After Python's own options, as in `python
+    # -u train.py`, the name stays "python": jobs that go on have their logs and records there.
     if is_python and len(command) > 1 and (command[1] == "-m" or command[1].endswith(".py")):
         return program_name(command[1:])
     module, arguments = module_of(command)
@@ -254,12 +255,31 @@ def _has_commands(site: str) -> bool:
     return path.is_file() and bool(re.search(rb"(?m)^\s*[^#\s]", path.read_bytes()))
 
 
+def _without_python_options(command: Sequence[str]) -> Sequence[str]:
+    """Return a command line without the options between `python` and its program.
+
+    >>> _without_python_options("python -u -X utf8 -Wignore train.py -u".split())
+    ['python', 'train.py', '-u']
+    """
+    if not re.fullmatch(r"python[\d.]*", Path(command[0]).name):
+        return command
+    words = list(command[1:])
+    while words and (
+        option := re.fullmatch(r"(?s)-(?=.)[bBdEiIOPqRsSuvx]*(?:([WX])(.*))?", words[0])
+    ):
+        takes_next_word = option[1] and not option[2]
+        del words[: 2 if takes_next_word else 1]
+    return [command[0], *words]
+
+
+@advisory(list)
 def program_warnings(command: Sequence[str], ranks: int, has_pattern: bool = False) -> list[str]:
     """Return what the text of a Python program suggests will go wrong in its job.
 
     Both mistakes are silent and costly: ranks that each train alone, and a job that is lost at its
     time limit. A search of one file's text can be wrong, so these are only warnings.
     """
+    command = _without_python_options(command)
     module, _ = module_of(command)
     # hpcai's own commands connect their ranks; the warnings are for a user's program.
     if module.partition(".")[0] == "hpcai":
@@ -270,6 +290,12 @@ def program_warnings(command: Sequence[str], ranks: int, has_pattern: bool = Fal
         stem = module.replace(".", "/")
         scripts = [f"{stem}.py", f"{stem}/__main__.py"]
     script = next(filter(os.path.isfile, scripts), None)
+    # `program_name` has not looked behind Python's options. No refusal, since the file may lie on
+    # the nodes. After any other executable, the word need not name a file at all.
+    if scripts and not (script or module) and Path(command[0]).name.startswith("python"):
+        return [
+            f"warning: there is no {scripts[0]} here; the job will fail unless its nodes have it"
+        ]
     text = Path(script).read_text(errors="replace") if script else ""
     # The text is unknown or tells nothing, or the program already uses hpcai's bridge to PyTorch.
     if "import" not in text or "hpcai.torch" in text:

@@ -79,15 +79,15 @@ def _print_new(log: Path, start: int, prefix: str) -> int:
 
 
 def _read(log: Path, start: int) -> bytes:
-    """Return up to READ_BYTES of the log from `start`; nothing of a pipe, which may block."""
+    """Return up to READ_BYTES of the log from `start`; nothing of a directory or a pipe."""
     try:
         # A log does not exist until its job starts, so a failure only means "nothing yet".
         # O_NONBLOCK, since even opening a named pipe waits for a writer.
         handle = os.open(log, os.O_RDONLY | os.O_NONBLOCK)
     except OSError:
         return b""
-    with open(handle, "rb") as file:
-        if not stat.S_ISREG(os.fstat(handle).st_mode):
-            return b""
-        file.seek(start)
-        return file.read(READ_BYTES)
+    try:
+        is_file = stat.S_ISREG(os.fstat(handle).st_mode)
+        return os.pread(handle, READ_BYTES, start) if is_file else b""
+    finally:
+        os.close(handle)

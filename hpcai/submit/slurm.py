@@ -70,6 +70,11 @@ ENDED = {
 }
 """The final states of a job."""
 
+_LOST_ANSWER = re.compile(
+    "timed out|Zero Bytes|receive failure|Unexpected message|Connection reset"
+)
+"""Slurm's errors for a request that was sent, and got no answer."""
+
 States = dict[str, tuple[str, str]]
 """State and CODE:SIGNAL by job ID, which is JOB_INDEX for a task of an array."""
 
@@ -269,12 +274,25 @@ def resubmit_flags(report: LaunchReport, variables: Mapping[str, str]) -> list[s
     return flags
 
 
+class Refused(HpcaiError):
+    """sbatch has not queued the job, although it has passed its trial."""
+
+
 def enqueue(path: Path) -> tuple[str, str]:
-    """Queue the script; return the job's number and, if sbatch got --clusters, its cluster."""
+    """Queue the script; return the job's number and, if sbatch got --clusters, its cluster.
+
+    Raises: Refused, or HpcaiError if the job may be queued.
+    """
     # Absolute, since sbatch would take a folder whose name begins with a dash for an option.
     process = _sbatch("--parsable", str(path.absolute()))
     if process.returncode:
-        raise HpcaiError(f"Slurm refused {path}: {_error_text(process.stderr)}")
+        reason = _error_text(process.stderr)
+        # A busy controller may queue the job although its answer is lost, or sbatch is killed.
+        if process.returncode < 0 or _LOST_ANSWER.search(reason):
+            raise HpcaiError(
+                f"sbatch failed, but may have queued {path}: {reason}; squeue --me lists jobs"
+            )
+        raise Refused(f"Slurm refused {path}: {reason}")
     # The last line, since a site's wrapper may print a banner first.
     match = re.search(r"^([0-9]+)(?:;(.*))?$", process.stdout.strip().rpartition("\n")[2])
     if not match:

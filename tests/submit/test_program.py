@@ -293,6 +293,9 @@ def test_the_exit_code_of_a_launcher_that_ends_just_as_the_job_is_signalled_is_k
         ("import transformers", ["mine.py"], True, True),
         ("from lightning import Trainer", ["python", "mine.py"], True, True),
         ("import torch, my_library", ["-m", "mine"], True, True),
+        ("import torch", ["python", "-u", "-W", "ignore", "mine.py"], True, True),
+        ("import torch", ["python", "-uB", "-m", "mine"], True, True),
+        ("import torch", ["python", "-u", "-c", "pass", "mine.py"], False, False),
         ("import accelerate, hpcai", ["mine.py"], True, False),
         ("from mpi4py import MPI", ["mine.py"], False, True),
         ("import hpcai.torch, transformers", ["mine.py"], False, False),
@@ -306,6 +309,11 @@ def test_ranks_that_would_train_alone_or_miss_the_signal_get_a_warning(
     code, _, err = run(capsys, "--dry-run", "--nodes=2", "--", *words)
     assert (code, "trains alone" in err, "not requeued" in err) == (0, is_alone, is_unanswered)
     assert err.count("-- hpcai torch ") == is_alone + is_unanswered
+
+
+def test_a_missing_script_after_pythons_options_gets_a_warning(capsys):
+    code, out, err = run(capsys, "--dry-run", "--", "python", "-u", "absent.py")
+    assert (code, "runs/python/slurm" in out, "no absent.py" in err) == (0, True, True)
 
 
 @pytest.mark.parametrize(

@@ -696,6 +696,24 @@ def test_a_job_that_is_refused_after_its_trial_is_an_error(tmp_path, monkeypatch
         slurm.enqueue(tmp_path / "script")
 
 
+@pytest.mark.parametrize(
+    "error, stays",
+    [("QOSMaxSubmitJobPerUserLimit", False), ("Socket timed out on send/recv", True)],
+)
+def test_the_script_stays_only_if_the_job_may_be_queued(
+    capsys, tmp_path, monkeypatch, error, stays
+):
+    sbatch = f"#!/bin/sh\n[ $1 = --test-only ] && exit\necho 'sbatch: error: {error}' >&2; exit 1\n"
+    pretend(monkeypatch, tmp_path / "bin", sbatch=sbatch)
+    code, _, err = run(capsys, "--log-dir", tmp_path / "new/logs", "--", "true")
+    assert (code, error in err, (tmp_path / "new").exists()) == (1, True, stays)
+
+
+def test_a_log_that_is_a_directory_has_no_lines(capsys, tmp_path):
+    logs.LogPrinter([tmp_path]).print_new()
+    assert not capsys.readouterr().out
+
+
 def test_a_controller_that_times_out_is_asked_200_times(capsys, tmp_path, monkeypatch):
     asked = []
 
