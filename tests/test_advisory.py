@@ -32,6 +32,7 @@ UNREACHED = {
     *("probe", "describe", "sign"),
     "_has_unsaved_state",  # a part of about_training
     "report",  # of a straggler, at the exit of `hpcai torch`
+    *("problem", "program_warnings"),  # of `hpcai submit`
     "_note_missing_gpus",  # needs a GPU
     *("warn_unless_loadable", "about_training"),  # need Lightning, and the next ones transformers
     *("_collect", "of_unsaved_tensors", "reshuffles", "random_states", "loader_has_drawn"),

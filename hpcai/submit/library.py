@@ -53,8 +53,10 @@ def mpirun_of(library: Path, version: str) -> Path | None:
     for prefix in library.resolve().parents[1:3]:
         # The suffix comes first, since Debian's plain mpirun may be that of the other MPI.
         for name in (f"mpirun.{suffix}", "mpirun"):
-            if os.access(prefix / "bin" / name, os.X_OK):
-                return prefix / "bin" / name
+            mpirun = prefix / "bin" / name
+            # Above a library that a program brings along, there may lie another MPI's launcher.
+            if os.access(mpirun, os.X_OK) and fits(str(mpirun), version) is not False:
+                return mpirun
     return None
 
 

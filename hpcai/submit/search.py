@@ -7,7 +7,9 @@ evaluation changes them. So the order follows from
     2. the numbers within a *series*: the paths that differ only in their digits,
     3. the times.
 
-With --checkpoint-order time, only the record and the times count. No file of the program is changed.
+With --checkpoint-order time, only the record and the times count.
+
+No file of the program is changed.
 
 Terms: a *version* is a checkpoint's time, size and real path, which any write or `touch` changes. A
 *fingerprint* is a hash of samples of its data, which a copy shares. Its *content* is the
