@@ -206,7 +206,8 @@ OTHERS = {
     "hpcai submit": (
         "nodes ranks-per-node time account follow sweep launcher max-restarts signal-seconds "
         "cpus-per-rank gpus-per-rank max-parallel scheduler sbatch qsub select queue partition "
-        "checkpoints restart-args save-signal save-command resubmit log-dir restart pt check-time"
+        "checkpoints restart-args save-signal save-command resubmit log-dir restart pt check-time "
+        "checkpoint-order fill-command"
     ),
     "hpcai bench": (
         "seconds json collectives forecast batch-per-rank link-gbit latency-us link-file compute-ms "
