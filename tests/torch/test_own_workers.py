@@ -1,6 +1,5 @@
 """A command that trains in processes of its own is noticed, and other subprocesses are left alone."""
 
-import contextlib
 import os
 import subprocess
 import sys
@@ -18,7 +17,13 @@ from hpcai.torch.launcher import own_workers  # noqa: E402
 TRAIN = """
 import os, sys, time, torch, torch.distributed as dist
 
-def train(has_group, is_endless, **group):
+def wait():
+    for _ in range(600):
+        if "the same training" in open("log").read():
+            break
+        time.sleep(0.1)
+
+def train(has_group, waits, **group):
     torch.manual_seed(int(os.environ["RANK"]) if "by_rank" in sys.argv else 0)
     model = torch.nn.Linear(1, 1)
     if has_group:
@@ -26,12 +31,12 @@ def train(has_group, is_endless, **group):
     optimizer = torch.optim.SGD(model.parameters())
     model(torch.ones(1)).sum().backward()
     optimizer.step()
-    while is_endless:
-        time.sleep(0.1)
+    if waits:
+        wait()
     print("trained", flush=True)
 
 if __name__ == "__main__":
-    train("group" in sys.argv, "endless" in sys.argv)
+    train("group" in sys.argv, "waits" in sys.argv)
 """
 
 START = """
@@ -41,7 +46,7 @@ rank = os.environ["RANK"]
 python = [sys.executable]
 options = ["--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
 torchrun = [*python, "-m", "torch.distributed.run", *options]
-endless = ["train.py", "group", "endless"]
+waits = ["train.py", "group", "waits"]
 
 def processes(method, count, *args):
     group = {"init_method": f"file://{os.getcwd()}/{rank}", "world_size": count}
@@ -56,23 +61,24 @@ if __name__ == "__main__":
 LINE = "mpirun -n 2 python -m hpcai.torch train.py"
 SPAWN = "torch.multiprocessing.spawn"
 GROUP = "train.dist.init_process_group('gloo')"  # as `trl sft` makes one by parsing its arguments
+REPEATED = "several ranks seem to start the same training"
 UNSAVED = "A preemption will not save that training"
 
 TWICE = {
-    "torchrun": ("sys.exit(subprocess.call([*torchrun, *endless]))", LINE),
-    "after a group": (f"{GROUP}; subprocess.run([*torchrun, *endless])", LINE),
-    "shell": ("os._exit(os.system(shlex.join([*torchrun, *endless])))", LINE),
-    "torchrun's main": ("import torch.distributed.run as r; r.main([*options, *endless])", LINE),
+    "torchrun": ("sys.exit(subprocess.call([*torchrun, *waits]))", LINE),
+    "after a group": (f"{GROUP}; subprocess.run([*torchrun, *waits])", LINE),
+    "shell": ("os._exit(os.system(shlex.join([*torchrun, *waits])))", LINE),
+    "torchrun's main": ("import torch.distributed.run as r; r.main([*options, *waits])", LINE),
     "no optimizer": (
-        "subprocess.run([*torchrun, '--no-python', *python, '-c', 'import time, torch; time.sleep(999)'])",
+        "subprocess.run([*torchrun, '--no-python', *python, '-c', 'import train; train.wait()'])",
         SPAWN,
     ),
-    "exec": ("os.execv(sys.executable, [*torchrun, *endless])", LINE),
+    "exec": ("os.execv(sys.executable, [*torchrun, *waits])", LINE),
     "own variables": (
-        "subprocess.run([*torchrun, *endless], env={'GLOO_SOCKET_IFNAME': 'lo'})",
+        "subprocess.run([*torchrun, *waits], env={'GLOO_SOCKET_IFNAME': 'lo'})",
         LINE,
     ),
-    "no group": ("subprocess.run([*python, '-u', 'train.py', 'endless'])", LINE),
+    "no group": ("subprocess.run([*python, '-u', 'train.py', 'waits'])", LINE),
     "fork": ("processes('fork', 2, True, True)", SPAWN),
     "spawn": ("processes('spawn', 2, True, True)", SPAWN),
 }
@@ -116,28 +122,15 @@ def launch(monkeypatch, tmp_path):
     return run
 
 
-def processes_here():
-    """Return the other processes in this test's directory."""
-    pids = set()
-    for process in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):  # it may end meanwhile
-            if os.readlink(process / "cwd") == os.getcwd():
-                pids.add(int(process.name))
-    return pids - {os.getpid()}
-
-
 @pytest.mark.parametrize("name", with_promise(TWICE, "after a group"))
-def test_a_command_that_would_train_twice_is_stopped(launch, name):
+def test_a_command_that_trains_twice_is_told_so(launch, name):
     line, cure = TWICE[name]
-    try:
-        code, _, err = launch(2, line)
-        assert code == 2, err
-        assert "hpcai.torch: error: expected one training" in err
-        assert cure in err
-        command.wait_for(lambda: not processes_here(), limit=20)
-    finally:
-        for pid in processes_here():
-            os.kill(pid, 9)
+    code, _, _ = launch(
+        2, "os.dup2(os.open('log', os.O_WRONLY | os.O_CREAT | os.O_APPEND), 2)", line
+    )
+    log = Path("log").read_text()
+    assert (code, log.count(REPEATED)) == (0, 1), log
+    assert cure in log.partition(REPEATED)[2]
 
 
 @pytest.mark.parametrize("name", with_promise(ONCE, "one rank"))
@@ -145,6 +138,7 @@ def test_another_training_is_told_first_that_it_will_not_be_saved(launch, name):
     ranks, line = ONCE[name]
     code, out, err = launch(ranks, "os.dup2(2, 1)", line)
     assert (code, out, err.count(UNSAVED)) == (0, "", 1), err
+    assert REPEATED not in err
     assert err.index(UNSAVED) < err.rindex("trained")
 
 

@@ -188,11 +188,6 @@ def abort(code: int, reason: str) -> NoReturn:
     _abort_job(code)
 
 
-def fail_at_end(code: int) -> None:
-    """Abort the job with this exit code when the program ends, even if it ends well."""
-    _ending.crash_code = code
-
-
 def exit_alone(code: int) -> NoReturn:
     """End a job of one rank at once, from any thread, without MPI's message of an abort."""
     flush()

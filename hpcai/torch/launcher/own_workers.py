@@ -5,7 +5,8 @@ Python that it starts reports that step (worker_site/). All of this ends with th
 step. A process group of the rank shows nothing: `trl sft` makes one just by parsing its arguments.
 
 Rank 0 then warns that a preemption will not save the training. It also asks the other ranks, and
-ends the job if one of them has started the same training again.
+warns if one of them seems to have started the same training. It never ends the job: the members of
+an ensemble may differ only by their seeds, or only after their first step.
 """
 
 from __future__ import annotations
@@ -18,7 +19,6 @@ import os
 import re
 import secrets
 import shlex
-import signal
 import socket
 import struct
 import threading
@@ -33,19 +33,17 @@ from hpcai.comm import Communicator, stacks, watch
 from hpcai.comm.launch import processes
 from hpcai.common import linux, log
 from hpcai.common.log import advisory
-from hpcai.errors import UsageError
 from hpcai.reduce import has_made_reducer
 from hpcai.torch.backend import backends
 from hpcai.torch.backend.group import exclude_from_tracing
-from hpcai.torch.launcher import ending
 from hpcai.torch.launcher.worker_site import hpcai_first_step as first_step
 
 SITE = os.path.dirname(os.path.abspath(first_step.__file__))
 
 POLL_S = 1.0
 
-HOLD_POLLS = 5
-"""For how many polls a worker's first step waits, so that a duplicate ends before it writes."""
+EARLY_POLLS = 5
+"""How often in a row rank 0 asks for the others' trainings, which start at about the same time."""
 
 HELPERS = re.compile(r"/torch/_inductor/| -c from multiprocessing\.")
 """Finds the command lines of torch.compile's and a DataLoader's processes."""
@@ -54,16 +52,15 @@ OF_LAUNCHERS = re.compile(r"RANK|WORLD_SIZE|^MASTER_|^TORCHELASTIC_")
 """Finds the variables that differ between two launches of one training."""
 
 TRAINING = "training of workers"
-END_WORKERS = "end workers"
-"""Questions to another rank's watchdog, since its main thread waits for its children."""
+"""A question to another rank's watchdog, since its main thread waits for its children."""
 
 UNSAVED_WARNING = (
     "the program {trains} in a process that it has started itself, outside of hpcai. A preemption "
     "will not save that training, and hpcai does not speed it up. {cure}"
 )
-DUPLICATE_ERROR = (
-    "expected one training, but several ranks each start the same one in processes of their own. "
-    "{cure}\nOnly if you want a training on each rank, give each command a different argument"
+DUPLICATE_WARNING = (
+    "several ranks seem to start the same training in processes of their own. Unless you want an "
+    "ensemble, they repeat the work and may overwrite each other's files, so stop the job. {cure}"
 )
 NO_GROUP_WARNING = (
     "warning: the program never used the hpcai backend: the ranks made no process group, so "
@@ -103,6 +100,7 @@ class OwnWorkers:
         self._pid = os.getpid()
         self._trains_itself = False
         self._has_warned = False
+        self._has_found_duplicate = False
         self._training = ""  # equal on two ranks that start the same one
         self._cure = ""
         self._polls = 0  # since the first worker of a training
@@ -118,7 +116,6 @@ class OwnWorkers:
         exclude_from_tracing(self._before_step)
         register_optimizer_step_pre_hook(self._before_step)
         stacks.details[TRAINING] = lambda: self._training
-        stacks.orders[END_WORKERS] = _end_descendants
         threading.Thread(target=self._serve, daemon=True, name="hpcai watch workers").start()
 
     def warn_at_end(self, has_failed: bool) -> None:
@@ -210,9 +207,6 @@ class OwnWorkers:
         if training := self._training_of(worker):
             self._training = training
             self._cure = cure
-            while self._training and self._size > 1 and self._polls < HOLD_POLLS:
-                self._poll_others()
-                time.sleep(POLL_S)
         if self._rank == 0 and not (self._has_warned or worker.group_rank):
             self._has_warned = True
             log.warn(UNSAVED_WARNING.format(trains=activity, cure=cure), "hpcai.torch")
@@ -221,7 +215,7 @@ class OwnWorkers:
         """Return a digest of the training that a worker leads; "" if it cannot repeat another.
 
         A group has one first worker, wherever its other workers are. A lone worker may get its own
-        task in ways that nobody sees, so only equal weights and gradients show a duplicate.
+        task in ways that nobody sees, so only equal weights and gradients suggest a duplicate.
         """
         passed_on = worker.variables.items() - self._variables.items()
         variables = sorted(pair for pair in passed_on if not OF_LAUNCHERS.search(pair[0]))
@@ -235,18 +229,20 @@ class OwnWorkers:
 
     @advisory()
     def _poll_others(self) -> None:
-        """On rank 0, end the job if another rank has the same training. Asks ever more rarely."""
+        """On rank 0, warn if another rank has the same training. Asks ever more rarely."""
         self._polls += bool(self._training)
-        is_due = self._polls <= HOLD_POLLS or self._polls.bit_count() == 1
-        if self._rank or not (self._training and is_due and watch.watch):
+        is_due = self._polls <= EARLY_POLLS or self._polls.bit_count() == 1
+        if (
+            self._rank
+            or self._has_found_duplicate
+            or not (self._training and is_due and watch.watch)
+        ):
             return
         answers = watch.watch.ask(range(1, self._size), only=TRAINING)
         snapshots = (answer.snapshot for answer in answers.values() if answer.snapshot)
         if any(snapshot["details"][TRAINING] == self._training for snapshot in snapshots):
-            backends.say(f"error: {DUPLICATE_ERROR.format(cure=self._cure)}")
-            self._has_warned = True
-            watch.watch.ask(range(self._size), only=END_WORKERS)
-            ending.abort(UsageError.exit_code, "all ranks and their workers end")
+            self._has_found_duplicate = True
+            log.warn(DUPLICATE_WARNING.format(cure=self._cure), "hpcai.torch")
 
 
 def _cure_for(program: list[str], ranks: int) -> str:
@@ -280,15 +276,3 @@ def _descendants(pid: int) -> Iterator[int]:
     for child in processes.children(pid):
         yield child
         yield from _descendants(child)
-
-
-def _end_descendants() -> None:
-    """Prepare for the job's abort, which ends only each rank's process group.
-
-    torchrun's workers have groups of their own. The others are only stopped, since the program
-    would take their end as the end of the training, and go on.
-    """
-    ending.fail_at_end(UsageError.exit_code)
-    for pid in list(_descendants(os.getpid())):
-        with contextlib.suppress(OSError):
-            os.kill(pid, signal.SIGSTOP if os.getpgid(pid) == os.getpgrp() else signal.SIGKILL)
