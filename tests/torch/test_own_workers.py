@@ -31,6 +31,7 @@ def train(has_group, waits, **group):
     optimizer = torch.optim.SGD(model.parameters())
     model(torch.ones(1)).sum().backward()
     optimizer.step()
+    time.sleep(3 * ("slow" in sys.argv))
     if waits:
         wait()
     print("trained", flush=True)
@@ -86,6 +87,10 @@ TWICE = {
 ONCE = {
     "one rank": (1, "subprocess.run([*python, 'train.py']); sys.exit(0)"),
     "after a group": (1, f"{GROUP}; subprocess.run([*python, 'train.py'])"),
+    "copied variables": (
+        1,
+        f"{GROUP}; subprocess.run([*python, 'train.py', 'slow'], env=dict(os.environ))",
+    ),
     "one rank's exec": (1, "os.execv(sys.executable, [*python, 'train.py'])"),
     "isolated": (1, "subprocess.run([*python, '-I', 'train.py'])"),
     "one group": (2, "subprocess.run([*python, 'train.py', 'group'])"),
@@ -160,7 +165,7 @@ def test_ordinary_subprocesses_are_left_alone(launch, tmp_path):
         "train.train(False, False)",
         "early.communicate(b'go')",
         "processes('fork', 1, False, False)",
-        f"assert os.environ['PYTHONPATH'] == {path!r}",
+        f"assert subprocess.getoutput('echo $PYTHONPATH') == {path!r}",
         PYTHONPATH=path,
     )
     assert (code, out.count("mineFalse"), out.count("trained")) == (0, 2, 6), err

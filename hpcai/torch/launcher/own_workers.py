@@ -111,7 +111,8 @@ class OwnWorkers:
         os.register_at_fork(after_in_child=self._listener.close)
         self._description = f"{world.size} {address}"
         os.environ[first_step.VARIABLE] = self._description
-        _set_python_path([SITE, *_python_path()])
+        # Not in os.environ: programs take PYTHONPATH for their root, or set it only if it is unset.
+        os.putenv("PYTHONPATH", os.pathsep.join(filter(None, [SITE, os.getenv("PYTHONPATH")])))
         self._variables = dict(os.environ)
         exclude_from_tracing(self._before_step)
         register_optimizer_step_pre_hook(self._before_step)
@@ -146,7 +147,10 @@ class OwnWorkers:
         self._trains_itself = True
         self._training = ""
         os.environ.pop(first_step.VARIABLE, None)
-        _set_python_path(_python_path())
+        if "PYTHONPATH" in os.environ:
+            os.putenv("PYTHONPATH", os.environ["PYTHONPATH"])
+        else:
+            os.unsetenv("PYTHONPATH")
 
     def _serve(self) -> None:
         began = time.monotonic()
@@ -191,11 +195,13 @@ class OwnWorkers:
         if not self._training:
             self._cure = _cure_for(program, self._size)
         has_site = SITE in variables.get("PYTHONPATH", "") and first_step.VARIABLE in variables
+        # accelerate starts its one worker with a copy of os.environ, after `trl sft` made a group.
+        has_copied_variables = first_step.VARIABLE in variables and not has_site
         will_report = has_site and not {"-I", "-E", "-S"}.intersection(options)
         if self._is_of_torchrun(variables):
             place = int(variables["RANK"]), int(variables["WORLD_SIZE"])
             self._note(Worker(program, *place, variables), "may train")
-        elif not (will_report or backends.has_made_group()):
+        elif has_copied_variables or not (will_report or backends.has_made_group()):
             self._note(Worker(program, None, self._size, variables), "may train")
 
     def _is_of_torchrun(self, variables: dict[str, str]) -> bool:
@@ -258,18 +264,6 @@ def _cure_for(program: list[str], ranks: int) -> str:
 
 def _is_option_of_python(word: str) -> bool:
     return word.startswith("-") and word not in ("-m", "-c")
-
-
-def _python_path() -> list[str]:
-    """Return the entries of PYTHONPATH, without SITE."""
-    entries = os.environ["PYTHONPATH"].split(os.pathsep) if os.environ.get("PYTHONPATH") else []
-    return [entry for entry in entries if entry != SITE]
-
-
-def _set_python_path(entries: list[str]) -> None:
-    os.environ["PYTHONPATH"] = os.pathsep.join(entries)
-    if not entries:
-        del os.environ["PYTHONPATH"]
 
 
 def _descendants(pid: int) -> Iterator[int]:
