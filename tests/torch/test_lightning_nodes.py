@@ -71,7 +71,7 @@ EVALUATIONS = ["validate", "test", "predict"]
 
 AFTER_A_DEFAULT_TRAINER = [
     ({}, ["fit", "predict"], [PART, PART]),
-    (AUTO, ["predict", "fit", "test"], [ALL, PART, ALL]),
+    (AUTO, ["predict", "fit", "test"], [ALL] * 3),
     (AUTO, ["rank 0 only", "test"], [ALL]),
     (ONE, ["rank 0 only", "fit", *EVALUATIONS], [ALL] * 4),
     ({}, ["fit"], [PART]),
@@ -109,7 +109,7 @@ def test_samples_of_each_call(monkeypatch, tmp_path, package, ranks, per_node, f
     counts = {ALL: SAMPLES, PART: SAMPLES // ranks, NONE: 0}
     expected = [counts[share] for *_, shares in trainers for share in shares]
     assert json.loads(out.splitlines()[-1]) == expected
-    assert "Trainer.predict() runs on one device" in err
+    assert ("Trainer.predict() runs on one device" in err) == (first is ONE_RANK_A_NODE)
 
 
 @pytest.mark.parametrize(

@@ -62,6 +62,9 @@ ignoring_master_addr: set[int] = set()
 Forked children have other IDs.
 """
 
+default_variables: set[str] = set()
+"""The names of Lightning's variables that `hpcai torch` has set, since the user had not."""
+
 before_rendezvous: list[Callable[[], object]] = []
 """Functions to call before all ranks meet to make the default group."""
 

@@ -11,12 +11,14 @@ from collections.abc import Callable
 from typing import Any
 
 import torch.distributed as dist
+from torch.utils._pytree import tree_leaves
+from torch.utils.data import DistributedSampler
 
 from hpcai.common import patches
-from hpcai.torch.backend import backends
+from hpcai.torch.backend import backends, start
 
-_earlier: dict[str, int] = {}
-"""`devices` and `num_nodes` of the last Trainer that has spanned the ranks beyond doubt."""
+_has_spanned = False
+"""Whether a Trainer has spanned the ranks beyond doubt."""
 
 _evaluates_alone = weakref.WeakKeyDictionary[Any, bool]()
 """The Trainers that would have one device under torchrun, and whether they evaluate on one."""
@@ -39,26 +41,27 @@ def _choosing_ranks(initialize: Callable[..., None]) -> Callable[..., None]:
     """Decide whether `devices=1` or "auto", which on CPUs is 1 too, spans the ranks in `fit`.
 
     With one rank on each node, that is how programs ask for all ranks. Once a Trainer has asked for
-    them in other words, "auto" does as that one did, and `devices=1` is one device.
+    them in other words, both are one device, as under torchrun: rank 0 may then fit by itself.
     """
 
     @functools.wraps(initialize)
     def __init__(trainer: Any, *args: Any, **kwargs: Any) -> None:
+        global _has_spanned
         devices = kwargs.get("devices")
         is_plain = kwargs.get("strategy", "auto") == "auto" and "num_nodes" not in kwargs
         if not (is_plain and devices in (1, "1", "auto")):
             initialize(trainer, *args, **kwargs)
             if is_plain and devices is None:
                 _evaluates_alone[trainer] = False
-            if trainer.world_size > 1:
-                _earlier.update(devices=trainer.num_devices, num_nodes=trainer.num_nodes)
+            _has_spanned |= trainer.world_size > 1
             return
-        if _earlier and devices == "auto":
-            kwargs |= _earlier
-        elif _earlier or os.environ.get("PL_TRAINER_DEVICES", "1") != "1":
+        if _has_spanned or os.environ.get("PL_TRAINER_DEVICES", "1") != "1":
             kwargs["num_nodes"] = 1
         initialize(trainer, *args, **kwargs)
-        _evaluates_alone[trainer] = bool(_earlier) or devices != "auto"
+        if trainer.world_size == 1:
+            _evaluates_alone[trainer] = True
+        elif "PL_TRAINER_NUM_NODES" in start.default_variables:  # else the user has asked for all
+            _evaluates_alone[trainer] = devices != "auto"
 
     return __init__
 
@@ -85,7 +88,7 @@ def _evaluating_alone(package: str, evaluate: Callable[..., Any]) -> Callable[..
 
     @functools.wraps(evaluate)
     def evaluate_alone(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        if not _evaluates_alone.get(trainer):
+        if not _evaluates_alone.get(trainer) or _divides_samples(trainer, (args, kwargs)):
             return evaluate(trainer, *args, **kwargs)
         with contextlib.ExitStack() as afterwards:
             if trainer.world_size > 1:
@@ -99,13 +102,22 @@ def _evaluating_alone(package: str, evaluate: Callable[..., Any]) -> Callable[..
     return evaluate_alone
 
 
+def _divides_samples(trainer: Any, arguments: Any) -> bool:
+    """Return whether the program divides the samples itself, so that metrics need all ranks."""
+    loaders = tree_leaves(arguments)
+    loaders += [getattr(loader, "batch_sampler", None) for loader in loaders]
+    samplers = [getattr(loader, "sampler", None) for loader in loaders]
+    has_parts = any(isinstance(x, DistributedSampler) and x.num_replicas > 1 for x in samplers)
+    return has_parts or not trainer._accelerator_connector.use_distributed_sampler
+
+
 def _single_device(package: str, trainer: Any, method: str) -> Any:
     """Announce and return the strategy of one device for a Trainer that spans the ranks."""
     if trainer.is_global_zero:
         backends.say(
             f"Trainer.{method}() runs on one device, so a rank that calls it gets all samples. To "
             f"divide them among the ranks, pass devices={trainer.num_devices} and "
-            f"num_nodes={trainer.num_nodes}"
+            f"num_nodes={trainer.num_nodes}, or set PL_TRAINER_NUM_NODES={trainer.num_nodes}"
         )
     return importlib.import_module(f"{package}.strategies").SingleDeviceStrategy(
         accelerator=trainer.accelerator,
