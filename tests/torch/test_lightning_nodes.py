@@ -69,13 +69,18 @@ ONE = {"devices": 1}
 AUTO = {"devices": "auto"}
 EVALUATIONS = ["validate", "test", "predict"]
 
-AFTER_A_DEFAULT_TRAINER = [
-    ({}, ["fit", "predict"], [PART, PART]),
-    (AUTO, ["predict", "fit", "test"], [ALL] * 3),
-    (AUTO, ["rank 0 only", "test"], [ALL]),
-    (ONE, ["rank 0 only", "fit", *EVALUATIONS], [ALL] * 4),
-    ({}, ["fit"], [PART]),
-]
+
+def after_a_default_trainer(per_node):
+    return [
+        ({}, ["fit", "predict"], [PART, PART]),
+        (AUTO, ["predict", "fit", "test"], [ALL, PART if per_node == 1 else ALL, ALL]),
+        (AUTO, ["rank 0 only", "test"], [ALL]),
+        (AUTO | {"num_nodes": 1}, ["fit"], [ALL]),
+        (ONE, ["rank 0 only", "fit", *EVALUATIONS], [ALL] * 4),
+        ({}, ["fit"], [PART]),
+    ]
+
+
 ONE_RANK_A_NODE = [
     (ONE, ["predict"], [ALL]),
     (AUTO, ["fit", "predict"], [PART, PART]),
@@ -101,7 +106,7 @@ SEVERAL_RANKS_A_NODE = [(ONE, ["fit", "predict"], [ALL, ALL]), (AUTO, ["fit"], [
 def test_samples_of_each_call(monkeypatch, tmp_path, package, ranks, per_node, first):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "trainers.py").write_text(PROGRAM)
-    trainers = [*first, *AFTER_A_DEFAULT_TRAINER]
+    trainers = [*first, *after_a_default_trainer(per_node)]
     words = ("trainers.py", package, json.dumps([trainer[:2] for trainer in trainers]))
     variables = {"HPCAI_RANKS_PER_NODE": str(per_node)}
     code, out, err = command.run(ranks, *words, program=("-m", "hpcai.torch"), **variables)
@@ -109,7 +114,7 @@ def test_samples_of_each_call(monkeypatch, tmp_path, package, ranks, per_node, f
     counts = {ALL: SAMPLES, PART: SAMPLES // ranks, NONE: 0}
     expected = [counts[share] for *_, shares in trainers for share in shares]
     assert json.loads(out.splitlines()[-1]) == expected
-    assert ("Trainer.predict() runs on one device" in err) == (first is ONE_RANK_A_NODE)
+    assert ("Trainer.predict() runs on one device" in err) == (per_node == 1)
 
 
 @pytest.mark.parametrize(

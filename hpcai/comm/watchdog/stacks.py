@@ -407,13 +407,6 @@ Modules register their own, since most of them import this one and so cannot be 
 """
 
 
-orders: dict[str, Callable[[], Any]] = {}
-"""As `details`, but only for a rank that asks for one by name, so they may act.
-
-A stall report evaluates all `details`, and must not trigger an action such as ending workers.
-"""
-
-
 def record_timeout(call: ActiveCall, is_reporting: bool = False) -> None:
     """Record that this thread's call has timed out.
 

@@ -226,7 +226,7 @@ class Watch:
         The empty fields give both kinds of answers one form.
         """
         if only:
-            details = {only: (stacks.details | stacks.orders).get(only, lambda: None)()}
+            details = {only: stacks.details.get(only, lambda: None)()}
             return {"rank": self.rank, "calls": [], "stacks": [], "made": 0, "details": details}
         return {"rank": self.rank, **stacks.snapshot(list(self.family))}
 
@@ -291,8 +291,8 @@ class Watch:
 
         Args:
             limit_s: the timeout for one rank.
-            only: the one of `stacks.details` or `stacks.orders` to ask for, instead of a full
-                report. Then a rank at work need not read its stacks.
+            only: the one of `stacks.details` to ask for, instead of a full report. Then a rank at
+                work need not read its stacks.
         """
         by_node: dict[int, list[int]] = {}
         for rank in ranks:

@@ -41,7 +41,7 @@ def _choosing_ranks(initialize: Callable[..., None]) -> Callable[..., None]:
     """Decide whether `devices=1` or "auto", which on CPUs is 1 too, spans the ranks in `fit`.
 
     With one rank on each node, that is how programs ask for all ranks. Once a Trainer has asked for
-    them in other words, both are one device, as under torchrun: rank 0 may then fit by itself.
+    them in other words, `devices=1` is one device, as under torchrun: rank 0 may then fit by itself.
     """
 
     @functools.wraps(initialize)
@@ -55,13 +55,14 @@ def _choosing_ranks(initialize: Callable[..., None]) -> Callable[..., None]:
                 _evaluates_alone[trainer] = False
             _has_spanned |= trainer.world_size > 1
             return
-        if _has_spanned or os.environ.get("PL_TRAINER_DEVICES", "1") != "1":
+        shares_node = os.environ.get("PL_TRAINER_DEVICES", "1") != "1"
+        if shares_node or (_has_spanned and devices != "auto"):
             kwargs["num_nodes"] = 1
         initialize(trainer, *args, **kwargs)
         if trainer.world_size == 1:
             _evaluates_alone[trainer] = True
         elif "PL_TRAINER_NUM_NODES" in start.default_variables:  # else the user has asked for all
-            _evaluates_alone[trainer] = devices != "auto"
+            _evaluates_alone[trainer] = _has_spanned or devices != "auto"
 
     return __init__
 

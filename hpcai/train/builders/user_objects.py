@@ -27,6 +27,7 @@ import numpy as np
 
 from hpcai.comm import Communicator, votes
 from hpcai.common import log
+from hpcai.common.log import advisory
 from hpcai.common.text import counted, did_you_mean
 from hpcai.common.xp import Array, namespace, to_host, to_library
 from hpcai.data.dataset import Dataset
@@ -149,7 +150,7 @@ UNWRITTEN = 1e30
 """Stands in `grads` before a trial. No gradient of two samples is this large."""
 
 
-@log.advisory()
+@advisory()
 def _warn_of_gradients(name: str, layer: Layer, params: Params, cache: Cache, y: Array) -> None:
     """Warn if a layer does not overwrite the gradient of each of its parameters.
 

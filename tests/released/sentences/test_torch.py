@@ -181,10 +181,20 @@ def test_a_later_auto_trainer_fits_alone_on_a_node(version, tmp_path):
     assert run_lightning(version, tmp_path, LATER_AUTO, 2) == [[4, 8, 8], [4, 8, False]]
 
 
+@kept_by("0.6.0")
+def test_a_later_auto_trainer_spans_nodes_of_one_rank(version, tmp_path):
+    """0.7 let each rank train its own model here, as if it were rank 0."""
+    assert run_lightning(version, tmp_path, 'report(fit(), fit(devices="auto"))') == 2 * [[4, 4]]
+
+
 @kept_by("0.7.0")
-def test_a_later_auto_trainer_fits_alone_on_two_nodes(version, tmp_path):
-    """0.7, process.md: it gets all nodes "unless an earlier Trainer had other arguments for them"."""
-    assert run_lightning(version, tmp_path, LATER_AUTO) == [[4, 8, 8], [4, 8, False]]
+def test_one_node_lets_a_later_auto_trainer_fit_alone(version, tmp_path):
+    """0.7, process.md: it gets all nodes "unless an earlier Trainer had other arguments for them".
+
+    The program of that sentence now needs `num_nodes=1`.
+    """
+    line = LATER_AUTO.replace('"auto"', '"auto", num_nodes=1')
+    assert run_lightning(version, tmp_path, line) == [[4, 8, 8], [4, 8, False]]
 
 
 ASE = """
