@@ -41,7 +41,7 @@ def _choosing_ranks(initialize: Callable[..., None]) -> Callable[..., None]:
     """Decide whether `devices=1` or "auto", which on CPUs is 1 too, spans the ranks in `fit`.
 
     With one rank on each node, that is how programs ask for all ranks. Once a Trainer has asked for
-    them in other words, `devices=1` is one device, as under torchrun: rank 0 may then fit by itself.
+    them in other words, `devices=1` is one device, as under torchrun: rank 0 may then fit alone.
     """
 
     @functools.wraps(initialize)
