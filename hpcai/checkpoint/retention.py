@@ -24,6 +24,9 @@ T = TypeVar("T")
 
 LOGGER = "hpcai.checkpoint"
 
+MAX_TRIAL_BYTES = 64 << 20
+"""The longest trial write for room. It lies in the memory of rank 0, beside the checkpoint."""
+
 TIMED = "timed"
 """The key in a manifest's `meta` that marks a checkpoint which only the default clock asked for.
 
@@ -167,9 +170,10 @@ class Retention:
         name = naming.name_of(pending.step)
         _, superseded = self._plan(pending.step, pending.meta, is_for_room=True)
         removable = self._removable(pending.step, superseded)
-        if not (removable or pending.meta.get(TIMED)):
+        # After a signal the job may be killed while it writes, and so lose the newest one.
+        if not (removable or pending.meta.get(TIMED) or pending.meta.get(SIGNALED)):
             timed = self._timed_in_the_way(superseded)
-            removable = timed if timed and self._has_a_free_byte(name) else []
+            removable = [old for old in timed if self._would_fit(pending, old)]
         if not removable:
             return False
         oldest = removable[0]
@@ -218,14 +222,23 @@ class Retention:
         usable = (not self._complete[old].has_nan and self._is_intact(old) for old in earlier)
         return timed[:1] if any(usable) else []
 
-    def _has_a_free_byte(self, pending: str) -> bool:
-        """Return whether a removal is sure to free room. It is not, beyond a quota's limit."""
+    def _would_fit(self, pending: Manifest, old: str) -> bool:
+        """Return whether the removal of `old` is sure to leave room for the pending checkpoint.
+
+        Free space says nothing of a quota, so a trial writes what the new one needs beyond the old
+        one. It writes at least a byte, since a removal frees nothing beyond a quota's limit.
+        """
+        name = naming.name_of(pending.step)
+        old_shards = format.open_checkpoint(self.store, old).shards
+        growth = sum(one.nbytes for one in pending.shards) - sum(one.nbytes for one in old_shards)
+        if growth > MAX_TRIAL_BYTES:
+            return False
         try:
-            self.store.write(pending, naming.shard(0, 1), memoryview(b"\n"))
+            self.store.write(name, naming.shard(0, 1), memoryview(bytes(max(growth, 1))))
         except OSError:
             return False
         finally:
-            self.store.discard(pending)
+            self.store.discard(name)
         return True
 
     def _complete_until(self, step: int) -> list[str]:

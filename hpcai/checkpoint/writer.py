@@ -42,7 +42,7 @@ FULL_DISK_WARNING = (
 
 
 class Outcome(NamedTuple):
-    """On rank 0: the shards that were written, and (rank, reason) for each rank that failed."""
+    """On rank 0: the shards, also those that failed, and (rank, reason) for each failure."""
 
     shards: list[Shard]
     failed: list[tuple[int, str]]
@@ -179,6 +179,8 @@ class CheckpointWriter:
 
         Other ranks get an empty outcome.
         """
+        if failure and self.image is not None:  # its size tells how much room is missing
+            shard = self.image.plan.describe(self.image.file)
         local_report = (shard, failure) if shard or failure else None
         reports = self.comm.gather_object(local_report) or []
         outcome = Outcome([], [])
@@ -188,7 +190,7 @@ class CheckpointWriter:
             written, reason = report
             if written is not None:
                 outcome.shards.append(written)
-            else:
+            if reason:
                 outcome.failed.append((rank, reason))
         return outcome
 

@@ -178,9 +178,10 @@ class Restarts:
         if len(self._usable) < 2:
             return False
         *_, before, newest = self._usable
-        return (
-            self._trusts_times or before.series == newest.series or not search.is_best(before.path)
-        )
+        # The name may be a directory's, as in best/model.pt beside last/model.pt.
+        own_names = set(before.path.split(os.sep)) - set(newest.path.split(os.sep))
+        is_best = any(map(search.is_best, own_names))
+        return self._trusts_times or before.series == newest.series or not is_best
 
     def _warnings(self) -> Iterator[AnswerLine]:
         """Yield a line of the log for each doubt that the newest checkpoint is the right one."""

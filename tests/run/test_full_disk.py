@@ -102,6 +102,37 @@ def test_a_timed_one_gives_up_the_last_room(tmp_path, monkeypatch, method, is_da
     assert stored(tmp_path) == left
 
 
+@pytest.mark.parametrize("has_grown, leave_at", [(True, None), (False, 7)])
+def test_a_timed_one_stays_if_the_next_may_fail_too(tmp_path, monkeypatch, has_grown, leave_at):
+    def body(run, make):
+        state = run.track(state=[np.ones(5000)])
+        for step in run.steps(10):
+            run.saver.finish()
+            clock[0] += 300
+            if has_grown and step == 9:
+                state.append(np.ones(50_000))
+            make(step)
+
+    @contextlib.contextmanager
+    def writing_until_full(store, name, file):
+        def append(content):
+            used = sum(path.stat().st_size for path in store.folder.rglob("*shard*"))
+            if used + content.nbytes > 110_000:
+                raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
+            real_append(content)
+
+        with writing(store, name, file) as real_append:
+            yield append
+
+    clock = [0.0]
+    writing = LocalStore.writing
+    monkeypatch.setattr(steps, "monotonic", lambda: clock[0])
+    monkeypatch.setattr(LocalStore, "writing", writing_until_full)
+    with contextlib.suppress(CheckpointError):
+        start(tmp_path, body, 1, leave_at, checkpoint_steps=5)
+    assert stored(tmp_path) == [5, 7]
+
+
 def test_a_start_does_not_count_on_the_room_of_kept_checkpoints(tmp_path, monkeypatch):
     train(tmp_path, 6, keep_checkpoints=9)
     monkeypatch.setattr(LocalStore, "free_bytes", lambda store: 1000)

@@ -387,6 +387,14 @@ def test_a_passing_error_costs_no_epoch(allocation):
     assert Path("resumed").read_text() == "last.chk 90"
 
 
+def test_a_job_does_not_fall_back_to_a_directory_named_best(allocation):
+    save("best/model.chk", 3)
+    save("last/model.chk", 90)
+    options = "--checkpoints=*/model.chk", "--restart-args={checkpoint}"
+    assert allocation("echo $1 >> tried; exit 1", *options)[0]
+    assert {Path(path).parent.name for path in Path("tried").read_text().split()} == {"last"}
+
+
 def test_a_task_falls_back_and_its_names_stay_text(allocation, tmp_path):
     names = [f"""[b]/-it's "$x" `touch canary`\n{{task}} {step}""" for step in (1, 2)]
     for name in (*names, "b/other"):

@@ -56,6 +56,12 @@ _REPLACED_WARNING = (
     "the first epoch: to keep one, give it in each epoch. Otherwise no action is needed."
 )
 
+_SET_UP_AGAIN_WARNING = (
+    "The wrapper of the DataLoader gave no batch after the resume, so the run has repeated its "
+    "first pass to set it up. If it keeps that pass's batches, they may now be other ones. To "
+    "resume exactly, set it up in __init__, or shuffle with a seed of its own."
+)
+
 _LOST_COUNT_WARNING = (
     "The wrapper of the DataLoader has lost its count in the restart: it called set_epoch({0}) in "
     "an epoch that had {1}. The run finishes this epoch with {1}, and continues the count only if "
@@ -318,6 +324,9 @@ class WrapperFeed(ReplayFeed):
                 if first is not END:
                     return first, batches
             self._make_up_for_set_up()
+            first_batch = self._first_batch()
+            self._warn(_SET_UP_AGAIN_WARNING)  # only now, since any other error has come again
+            return first_batch
         return self._first_batch()
 
     def _make_up_for_set_up(self) -> None:

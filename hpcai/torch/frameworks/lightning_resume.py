@@ -211,8 +211,8 @@ class FitOwnership:
             path = owner.checkpoint_of(record)
             backends.say(
                 f"{path} belongs to {ownership.describe(record)}. This fit begins at step 0, and "
-                f"leaves it alone. To continue it, start its command again, or pass "
-                f"ckpt_path={path!r}"
+                f"leaves it alone. To continue it, pass ckpt_path={path!r}, or start its command "
+                "again with equal hyperparameters"
             )
         return None
 
