@@ -70,7 +70,7 @@ def test_an_unknown_command_is_an_error_with_advice(word, advice, capsys):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "command", [["hpcai"], ["hpcai.report", "--help"]], ids=lambda command: command[0]
+    "command", [["hpcai"], ["hpcai.doctor", "--help"]], ids=lambda command: command[0]
 )
 def test_another_project_installed_over_this_one_is_named_once(command, tmp_path):
     shutil.copytree(PACKAGE, tmp_path / "hpcai", ignore=shutil.ignore_patterns("__pycache__"))

@@ -47,6 +47,10 @@ class BrokenCheckpoint(CheckpointError):
     """A checkpoint that is known to be absent, incomplete, damaged, or of another format."""
 
 
+class DamagedFile(OSError):
+    """A store has read a file, and knows that its bytes are wrong."""
+
+
 class UnreadableCheckpoint(CheckpointError):
     """An I/O error while a checkpoint is read.
 
@@ -435,9 +439,10 @@ def open_checkpoint(place: Readable, name: str) -> CheckpointReader:
 
 
 def read_error(path: str, error: OSError) -> CheckpointError:
-    """Return BrokenCheckpoint for a file that is absent, else UnreadableCheckpoint."""
+    """Return BrokenCheckpoint for a file that is absent or damaged, else UnreadableCheckpoint."""
     is_absent = isinstance(error, (FileNotFoundError, NotADirectoryError, IsADirectoryError))
-    if is_absent or error.errno == errno.ELOOP:  # a link, which a store does not follow
+    is_link = error.errno == errno.ELOOP  # which a store does not follow
+    if is_absent or is_link or isinstance(error, DamagedFile):
         return BrokenCheckpoint(f"checkpoint {path} cannot be read: {error}")
     return UnreadableCheckpoint(f"checkpoint {path} cannot be read: {error}")
 

@@ -14,6 +14,7 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
+from hpcai.checkpoint.format import DamagedFile
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.storage import Readable
 from hpcai.comm import READING, Communicator, WorkGroup
@@ -163,7 +164,7 @@ class CheckedFiles:
         _, digests = self.pieces.files[file]
         if actual != digests[number]:
             start, _ = self._span(file, number)
-            raise OSError(f"{file} differs from what was registered, after byte {start:,}")
+            raise DamagedFile(f"{file} differs from what was registered, after byte {start:,}")
 
 
 def check(files: CheckedFiles, name: str, comm: Communicator) -> None:
