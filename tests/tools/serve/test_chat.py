@@ -282,7 +282,7 @@ def test_langchain_chats_and_gets_structured_output(tmp_path, monkeypatch):
 
 
 def test_the_page_writes_no_html():
-    page = resources.files("hpcai.serve").joinpath("page.html").read_text()
+    page = resources.files("hpcai.tools.serve").joinpath("page.html").read_text()
     assert PATH in page
     assert not any(
         name in page for name in ("innerHTML", "outerHTML", "insertAdjacentHTML", "document.write")

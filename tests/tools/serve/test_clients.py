@@ -380,7 +380,7 @@ def test_the_parser_of_many_values_returns_to_python_for_each_number(server, mon
 
 @pytest.mark.skipif(not shutil.which("node"), reason="needs node")
 def test_the_page_reads_a_stream_that_cannot_be_iterated():
-    page = resources.files("hpcai.serve").joinpath("page.html").read_text()
+    page = resources.files("hpcai.tools.serve").joinpath("page.html").read_text()
     events = re.search(r"async function\* events.*?\n  }\n", page, re.DOTALL)[0]
     program = r"""
         delete ReadableStream.prototype[Symbol.asyncIterator];
