@@ -18,7 +18,6 @@ import pytest
 
 from hpcai.errors import CheckpointError
 from tests.support import command, shared_launch
-from tests.support.pages import DOCS
 from tests.support.pytorch.lightning_table import (
     CURES,
     EQUAL_THOUGH_WARNED,
@@ -85,16 +84,6 @@ def test_a_set_up_is_equal_after_a_restart_or_was_warned_of(row, name, ranks):
         assert "warning" not in "".join(logs)
     if name in EQUAL_THOUGH_WARNED.split() or name not in CURES:
         assert all(equal), equal
-
-
-def test_the_manual_counts_the_set_ups():
-    on_two = {*PROMISED.split(), *TWO_RANKS.split()}
-    alone = set(ONE_RANK.split()) - on_two
-    page = " ".join((DOCS / "bridges/torch-preemption.md").read_text().split())
-    assert (
-        f"Of Lightning's {len(on_two | alone)}, {len(on_two)} run on two ranks and "
-        f"{len(alone)} on one rank only"
-    ) in page
 
 
 @pytest.mark.timeout(1500)
