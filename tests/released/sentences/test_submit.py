@@ -61,7 +61,8 @@ class Job:
 
     def submit(self, words, program=""):
         """`program` becomes ./work. The batch script is kept as `queued`."""
-        write(self.folder / "work", f"#!/bin/bash\n{SAVE}\n{program}\n")
+        # MPICH's mpirun may die of SIGPIPE if its program ends at once.
+        write(self.folder / "work", f"#!/bin/bash\nsleep 0.2\n{SAVE}\n{program}\n")
         assert self._run(f"hpcai submit {words}") == 0, self.log
         self.restarts = 0
 
