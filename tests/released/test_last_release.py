@@ -19,3 +19,13 @@ def test_a_change_of_samples_or_a_worse_score_is_a_difference(tmp_path):
     assert "test_accuracy was" in worse
     assert "training samples was 1438" in worse
     assert "test_accuracy" not in " ".join(last_release.differences(poor, good))
+
+
+def test_only_a_private_score_may_differ_by_its_noise():
+    def differs(private, score):
+        before = {"run: private": private, "run: test_accuracy": 0.995}
+        return bool([*last_release.differences(before, before | {"run: test_accuracy": score})])
+
+    assert differs(private=False, score=0.97)
+    assert not differs(private=True, score=0.97)
+    assert differs(private=True, score=0.9)

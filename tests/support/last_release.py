@@ -21,6 +21,9 @@ SCORES = {"test_accuracy": 1, "test_r2": 1, "bits_per_byte": -1, "test_loss": -1
 TOLERANCE = 0.02
 """A score may be worse by this much, or by this fraction of a score above 1."""
 
+PRIVATE_TOLERANCE = 0.06
+"""The noise of a private run has no seed. Two runs of the manual's example differ by 0.012 (std)."""
+
 
 def programs_of(tree):
     """Yield the name and the blocks of each page and example of a release."""
@@ -56,6 +59,7 @@ def facts_of(path):
         summary = json.loads(path.read_text())
         score = [key for key in SCORES if summary.get(key) is not None][:1]
         facts = {key: summary.get(key) for key in ("steps", "parameters", *score)}
+        facts["private"] = "privacy" in summary
         for manifest in sorted(path.parent.glob("checkpoints/step-*/manifest.json"))[-1:]:
             meta = json.loads(manifest.read_text())["meta"]
             data, inputs = (meta.get(key) or {} for key in ("data", "inputs"))
@@ -78,9 +82,11 @@ def differences(before, now):
     """Yield a line for each fact that is gone or has changed. A score may only get better."""
     for key, old in before.items():
         new = now.get(key)
-        sign = SCORES.get(key.rpartition(": ")[2])
+        file, _, name = key.rpartition(": ")
+        sign = SCORES.get(name)
         if sign and new is not None:
-            has_changed = sign * (old - new) > TOLERANCE * max(1, abs(old))
+            tolerance = PRIVATE_TOLERANCE if before[f"{file}: private"] else TOLERANCE
+            has_changed = sign * (old - new) > tolerance * max(1, abs(old))
         else:
             has_changed = old != new
         if has_changed:
