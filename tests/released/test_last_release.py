@@ -1,5 +1,7 @@
 """The comparison of fresh runs that `make last-release` makes."""
 
+import pytest
+
 import hpcai
 from hpcai.comm import threads
 from tests.support import last_release
@@ -29,3 +31,10 @@ def test_only_a_private_score_may_differ_by_its_noise():
     assert differs(private=False, score=0.97)
     assert not differs(private=True, score=0.97)
     assert differs(private=True, score=0.9)
+
+
+@pytest.mark.parametrize("private", [None, {"noise_multiplier": 1, "delta": 1e-5}])
+def test_the_facts_tell_a_private_run_from_a_plain_one(tmp_path, private):
+    pytest.importorskip("dp_accounting")
+    hpcai.fit("softmax", "digits", threads.alone(), run_dir=tmp_path, epochs=1, private=private)
+    assert last_release.facts_of(tmp_path / "summary.json")["private"] == bool(private)
