@@ -242,16 +242,18 @@ threads.limit(4)
 if sys.argv[1] == "work":
     start(fold, []).wait()
 else:
-    futures = []
-    x.register_hook(lambda _: futures.append(start(fold, []).get_future()))
+    def wait_like_ddp(_):
+        future = start(fold, []).get_future()
+        torch.autograd.Variable._execution_engine.queue_callback(future.wait)
+
+    x.register_hook(wait_like_ddp)
     x.sum().backward()
-    futures[0].wait()
 print([path.read_text() for path in Path("/proc/self/task").glob("*/comm")].count("hpcai kernels\\n"))
 """
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("waits_for", ["work", "a future after backward"])
+@pytest.mark.parametrize("waits_for", ["work", "a future at the end of backward"])
 def test_a_running_call_gets_as_many_threads_as_pytorch_once_the_program_waits(waits_for):
     pytest.importorskip("torch")
     output = subprocess.check_output([sys.executable, "-c", BESIDE_PYTORCH, waits_for], timeout=100)
