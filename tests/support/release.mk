@@ -112,8 +112,10 @@ $(LOWEST)/installed: $(SOURCES)
 	touch $@
 
 # The newest versions of all packages, as users get them without constraints.txt.
+# Also of pip: several packages of the extra `dev` conflict in their newest versions, and pip 23.0 finds no solution in half an hour.
 newest-test:
-	rm -rf build/newest
+	$(PYTHON) -m venv --clear build/newest
+	build/newest/bin/pip install -q --upgrade pip
 	$(MAKE) LOCK= VENV=build/newest build/newest/frameworks test mpi-test promise-test
 
 # README's two commands, and the tests of all that reads bytecode, frames or another library's names.
