@@ -148,7 +148,7 @@ import sys
 import time
 from pathlib import Path
 import hpcai
-from examples import own_model
+import own_model
 from hpcai.train import loop
 
 def slowly(run, step=loop._step):
@@ -178,7 +178,7 @@ def elastic_script(tmp_path, ranks, *words, grow, text=ELASTIC, victims=(1,)):
         program=(tmp_path / "mine.py",),
         launcher=launcher,
         errors=stderr,
-        PYTHONPATH=str(SCRIPT.parents[1]),
+        PYTHONPATH=str(SCRIPT.parent),  # not as examples.own_model: Opacus has such a package
     )
     try:
         wait_for(lambda: trains(tmp_path / "run"))
