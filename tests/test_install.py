@@ -133,6 +133,15 @@ def test_cuda13_conflicts_with_the_pins_of_pytorch_for_cuda_12(pinned):
     assert pinned not in allowed["nvidia-nvtx-cu12"]
 
 
+@pytest.mark.slow
+@needs_resolvers
+@pytest.mark.parametrize("resolve", [by_pip, by_uv])
+def test_the_extra_private_resolves_to_the_typing_extensions_of_pytorch(resolve, tmp_path):
+    versions = resolve(with_this_hpcai(["hpcai[private]"], tmp_path))
+    needed_by_pytorch = Requirement("typing-extensions>=4.10").specifier
+    assert versions.get("typing-extensions", "4.10") in needed_by_pytorch
+
+
 @pytest.mark.parametrize("cuda, torch", gpu_install.TORCH.items())
 def test_the_page_installs_what_the_check_of_a_gpu_tries(cuda, torch):
     assert (f"hpcai[cuda{cuda},cudnn{cuda}]", torch) in commands_in(PAGE.read_text())
