@@ -178,7 +178,8 @@ def elastic_script(tmp_path, ranks, *words, grow, text=ELASTIC, victims=(1,)):
         program=(tmp_path / "mine.py",),
         launcher=launcher,
         errors=stderr,
-        PYTHONPATH=str(SCRIPT.parent),  # not as examples.own_model: Opacus has such a package
+        # The example is imported by its own name, since Opacus has a package `examples`.
+        PYTHONPATH=f"{SCRIPT.parent}:{SCRIPT.parents[1]}",
     )
     try:
         wait_for(lambda: trains(tmp_path / "run"))
