@@ -170,12 +170,13 @@ try_gpu_mpi() { # unless a result is stored; in a launch of its own, since MPI m
 }
 
 # Bash's wait loses the exit code of a child that ends just as a signal arrives, and then waits for
-# any other child. So look for the end first, and pause by a builtin, which lets traps run.
+# any other child. So look for the end first. The pause is in a subshell, since `read -t` of bash 5.2
+# at times leaves signals blocked, and the script would then miss a preemption or the child's end.
 child_ends_within() { # TENTHS of a second
     local pauses=$1
     while kill -0 "$child" 2>/dev/null; do
         if ((pauses-- <= 0)); then return 1; fi
-        read -r -t 0.1 -u "$silent"
+        shielded read -r -t 0.1 -u "$silent"
     done
 }
 

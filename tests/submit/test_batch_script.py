@@ -215,6 +215,28 @@ def test_a_signal_before_the_launch_requeues_the_job(monkeypatch, tmp_path, when
     assert not (tmp_path / "bin" / "launched").exists()
 
 
+HELD_UP = """
+read() { # its time runs out before it has begun, as when a busy node holds the script up
+    if [[ $2 == -t ]]; then
+        echo >> pauses
+        set -- "$1" -t 0.000001 "${@:4}"
+    fi
+    builtin read "$@"
+}
+trap 'mapfile -t lines < /proc/$$/status; printf "%s\\n" "${lines[@]}" > status' EXIT
+"""
+
+
+@pytest.mark.promise
+def test_a_script_that_is_held_up_in_a_pause_keeps_its_signals(monkeypatch, tmp_path):
+    """There bash 5.2 blocks signals at random, such as a preemption's or that of a child's end."""
+    (tmp_path / "site.sh").write_text(HELD_UP)
+    launcher = "touch pauses; until (($(wc -l < pauses) > 200)); do sleep 0.05; done; exit 85"
+    code, out, requeued = script_run(monkeypatch, tmp_path, launcher, HPCAI_SITE="site.sh")
+    assert (code, requeued) == (0, "requeue 41\n"), out
+    assert re.search(r"SigBlk:\s+0+\n", (tmp_path / "status").read_text())
+
+
 @pytest.mark.parametrize(
     "variables, words",
     [
