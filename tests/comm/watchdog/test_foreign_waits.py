@@ -48,32 +48,35 @@ world = hpcai.init().mpi
 class Release(logging.Handler):
     def emit(self, record):
         print(record.getMessage())
-        for rank in range(world.size):
+        for rank in {receivers}:
             world.send(0, rank)
 
 logging.getLogger("hpcai").addHandler(Release())
 """
 
 
-def warnings_of(program):
+def warnings_of(program, receivers=()):
+    """A warning releases the receivers. A message to another rank would make MPI_Finalize fail."""
     variables = {"HPCAI_TIMEOUT_S": "20", "HPCAI_RANKS_PER_NODE": "2"}
-    code, out, err = command.run(3, program=("-c", START + program), **variables)
+    text = START.format(receivers=receivers) + program
+    code, out, err = command.run(3, program=("-c", text), **variables)
     assert code == 0, err
+    assert "Traceback" not in err
     return out
 
 
 @command.needs_mpirun
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "program, waiting",
+    "program, receivers, waiting",
     [
-        pytest.param("world.recv()", "ranks 0-2", marks=pytest.mark.promise),
-        ("time.sleep(3 * world.rank); world.recv()", "ranks 0-2"),
-        ("world.rank == 1 and world.recv()", "rank 1"),  # the others have ended
+        pytest.param("world.recv()", [0, 1, 2], "ranks 0-2", marks=pytest.mark.promise),
+        ("time.sleep(3 * world.rank); world.recv()", [0, 1, 2], "ranks 0-2"),
+        ("world.rank == 1 and world.recv()", [1], "rank 1"),  # the others have ended
     ],
 )
-def test_ranks_that_all_wait_in_mpi4py_are_warned_once(program, waiting):
-    out = warnings_of(program)
+def test_ranks_that_all_wait_in_mpi4py_are_warned_once(program, receivers, waiting):
+    out = warnings_of(program, receivers)
     assert out.count(f"{waiting}: waiting in mpi4py's recv at <string>:12") == 1
     assert "deadlock" in out
 
