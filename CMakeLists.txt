@@ -18,7 +18,7 @@ option(HPCAI_CUDA "Also compile the CUDA kernels if there is nvcc; pip's build n
 # Files for newer processors come last: of inline functions that several files have, the linker keeps the first.
 set(COLLECTIVES fold/copy.cpp fold/fold.cpp base/simd.cpp node/attach.cpp node/barrier.cpp node/chain.cpp node/heap.cpp node/node.cpp
                 node/ring.cpp node/work.cpp base/parallel.cpp)
-set(OTHERS network/executor.cpp network/python.cpp network/tcp_link.cpp
+set(OTHERS network/executor.cpp network/python.cpp network/tcp_link.cpp gpu/replay.cpp
            codecs/compress.cpp codecs/groups.cpp codecs/integers.cpp codecs/lossless.cpp codecs/wire.cpp
            layers/fused.cpp layers/layers.cpp layers/layers_parallel.cpp layers/sparse.cpp layers/svmlight.cpp
            inference/levels.cpp inference/lowbit.cpp python/signature.cpp)

@@ -128,14 +128,15 @@ def _folding(xp: Any, n: int) -> Call:
 def _folding_ranks(xp: Any, n: int) -> Call:
     sources = [xp.ones(n, np.float32) for _ in range(4)]
     bases = xp.asarray(np.array([x.data.ptr for x in sources], np.uint64))
-    return lambda: fold_ranks(bases, range(1), 0, sources[0].nbytes, sources[0].dtype, "sum", 1)
+    return lambda: fold_ranks(
+        bases.data.ptr, 4, range(1), 0, sources[0].nbytes, sources[0].dtype, "sum", 1
+    ).run(xp)
 
 
 def _folding_pair(xp: Any, n: int) -> Call:
     local = normal(xp, n)
     received = normal(xp, n)
     return lambda: fold_pair(
-        local,
         local.data.ptr,
         local.data.ptr,
         received.data.ptr,
@@ -143,7 +144,7 @@ def _folding_pair(xp: Any, n: int) -> Call:
         local.dtype,
         "sum",
         1,
-    )
+    ).run(xp)
 
 
 def _hop_of_lanes(xp: Any, n: int) -> Call:

@@ -18,6 +18,7 @@ from functools import cache, partial
 from itertools import accumulate
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 
@@ -26,11 +27,11 @@ from bench.harness.output import print_header, print_row, silenced
 from hpcai.comm.algorithms import compressed, counter, table
 from hpcai.comm.algorithms.schedule import Call, Code
 from hpcai.comm.executors import cost_model
-from hpcai.comm.executors.dispatch import Dispatch
-from hpcai.comm.gpu import executor, plan
+from hpcai.comm.gpu import plan, schedules
 from hpcai.reduce.engine.gradient_means import MAX_PACKED_ON_GPU
 from hpcai.reduce.reducers.wire import flat_call
 from hpcai.train.buckets import size_between_nodes
+from tests.support.comm.actions import decoded
 
 SIMULATED = {
     "STANDIN_DRY": "1",
@@ -125,18 +126,24 @@ def count_on_rank(way: str, folder: str) -> None:
 
 def meetings_of(comm: hpcai.Communicator, call: Callable[[], object]) -> int:
     """Return how often this host waits for others: in collectives, and in its node's barriers."""
-    barriers = 0
-
-    def note(frame: Any, event: str, _: object) -> None:
-        nonlocal barriers
-        barriers += event == "call" and frame.f_code is Dispatch.meet.__code__
-
     before = comm.calls
-    sys.setprofile(note)
+    if comm.dispatch.device is None:  # only host arrays so far
+        call()
+        return comm.calls - before
+    barriers = 0
+    executor = comm.dispatch.device.executor
+    replayer = executor.native
+
+    def replay(words: bytes, *more: Any) -> int:
+        nonlocal barriers
+        barriers += sum(name == "MEET" for name, _ in decoded(words))
+        return replayer.replay(words, *more)
+
+    executor.native = Mock(wraps=replayer, replay=replay, waiting_since=0.0, waited_s=0.0)
     try:
         call()
     finally:
-        sys.setprofile(None)
+        executor.native = replayer
     return comm.calls - before + barriers
 
 
@@ -221,7 +228,7 @@ def estimate_fp8_bucket(nodes: int, sizes: tuple[int, ...], gigabits: int) -> fl
     packed = tuple((start, size) for start, size in arrays if size <= MAX_PACKED_ON_GPU)
     apart = [(array,) for array in arrays if array not in packed]
     call = compressed.CompressedCall("fp8", (packed, *apart))
-    built = compressed.build(layout, 0, call, executor.NCCL_PACING, opens=False)
+    built = compressed.build(layout, 0, call, schedules.NCCL_PACING, opens=False)
     planned = plan.plan(built.steps, staged=(), by_nccl=True)
     actions = Counter(map(type, planned))
     work = counter.work_of(built)
@@ -249,10 +256,10 @@ def estimate(nodes: int, n: int, form: str, gigabits: int) -> float:
         if form == "none":
             call = Call("allreduce", length, 4)
             algorithm = cost_model.choose_for(call, shape, constants)
-            built = table.build(layout, 0, call, algorithm, executor.DEVICE_PACING, opens=False)
+            built = table.build(layout, 0, call, algorithm, schedules.DEVICE_PACING, opens=False)
         else:
             wire_call = flat_call(form, (), length)
-            built = compressed.build(layout, 0, wire_call, executor.DEVICE_PACING, opens=False)
+            built = compressed.build(layout, 0, wire_call, schedules.DEVICE_PACING, opens=False)
         actions = Counter(map(type, plan.plan(built.steps, staged=())))
         work = counter.work_of(built)
         seconds += (work.node_calls - actions[plan.NodeSteps]) * COSTS.launch_s

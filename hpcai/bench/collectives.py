@@ -99,11 +99,8 @@ def contest(
     hpcai_rows = comm.adopt(rows) if symmetric else rows
     entries = {HPCAI: Entry(hpcai_rows, partial(hpcai_call, comm, kind))}
     entries |= mpi_entries(mpi, kind, rows)
-    nccl = mpi.nccl
-    if kind.name == "allreduce" and not isinstance(nccl, str):
-        entries[NCCL] = Entry(
-            rows, lambda x: (partial(nccl.run, "allreduce", x, "sum", may_round=False), x)
-        )
+    if kind.name == "allreduce" and not isinstance(mpi.nccl, str):
+        entries[NCCL] = Entry(rows, lambda x: (mpi.prepare_nccl(x), x))
     return contest_of(mpi, kind, entries, fresh)
 
 

@@ -12,7 +12,7 @@ from hpcai.bench.timing import Work
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.gpu import mpi_aware
 from hpcai.comm.gpu.device import device_of
-from hpcai.comm.gpu.nccl import Nccl
+from hpcai.comm.gpu.nccl import OPERATIONS, TYPES, Nccl, OwnCarrier
 from hpcai.comm.gpu.pinned import Pinned
 from hpcai.comm.transport.mpi import library
 from hpcai.common.xp import Array, namespace
@@ -96,6 +96,14 @@ class SiteMpi:
             upload()
 
         return staged, result
+
+    def prepare_nccl(self, x: Any) -> Work:
+        """Return NCCL's own sum of a GPU array in its dtype, without hpcai between."""
+        assert isinstance(self.nccl, Nccl)
+        assert isinstance(self.nccl.carrier, OwnCarrier)
+        stream = self.xp.cuda.get_current_stream().ptr
+        how = x.size, TYPES[x.dtype.name], OPERATIONS["sum"], stream
+        return partial(self.nccl.carrier.comm.allReduce, x.data.ptr, x.data.ptr, *how)
 
     def _buffer(self, x: Array) -> list[Any]:
         """Return `x` in the form that mpi4py reads fastest."""

@@ -16,6 +16,7 @@ a rank that raised by itself would leave the others waiting.
 from __future__ import annotations
 
 import contextlib
+import math
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -545,6 +546,9 @@ class Communicator:
             # A Python number, such as a loss, is frequent, and skips the tests for arrays.
             if type(x) in (float, int):
                 return scalars.collective(self, "allreduce", x, op, 0)
+            on_gpu = self.dispatch.repeat_on_gpu
+            if on_gpu and status == NOT_HERE and on_gpu("allreduce", x, op, 0, algorithm, None):
+                return x
             # A view of some fields needs a copy too, but its error is the dtype, not strides.
             is_vector = isinstance(x, np.ndarray) and x.ndim == 1 and not x.dtype.names
             if is_vector and checks.needs_c_order("allreduce", x):
@@ -563,7 +567,9 @@ class Communicator:
             self.dispatch.note_interruption(error)
             raise
         if status:
-            return self._checked(status, kind, x, op, root, algorithm, out)
+            on_gpu = self.dispatch.repeat_on_gpu
+            if not (on_gpu and status == NOT_HERE and on_gpu(kind, x, op, root, algorithm, out)):
+                return self._checked(status, kind, x, op, root, algorithm, out)
         return x if out is None else out
 
     def repeat(self, kind: str, x: Any, op: Any, root: int, out: Any) -> bool:
@@ -670,7 +676,7 @@ class Communicator:
         # The kernels trust their arguments, so an array that does not fit would crash them.
         self.dispatch.check(checks.COMPRESSED, checks.bucket_problem(call, runs, residual))
         if namespace(runs[0]) is not np:
-            from hpcai.comm.gpu.device import compressed_mean
+            from hpcai.comm.gpu.doors import compressed_mean
 
             compressed_mean(self, call, runs, residual, key, by_nccl, uncoded)
             return 0.0
@@ -717,6 +723,10 @@ class Communicator:
             raise
         if type(chunk) is not int:
             return chunk
+        on_gpu = self.dispatch.repeat_on_gpu
+        may_repeat = chunk == NOT_HERE and getattr(x, "ndim", 0)  # a value has no chunk
+        if on_gpu and may_repeat and on_gpu("reduce_scatter", x, op, 0, algorithm, None):
+            return x.reshape(-1)[arrays.chunk_slice(math.prod(x.shape), self.size, self.rank)]
         self.dispatch.complete(chunk, "reduce_scatter", x, op, 0, None)  # raises if it has failed
         return arrays.reduce_scatter(self, x, op, algorithm)
 

@@ -124,7 +124,7 @@ def gpu_costs(comm: Communicator, xp: Any, fold_bytes: int) -> cost_model.GpuCos
 
     def launch(nbytes: int = 4) -> None:
         start = device.address(x)
-        collective_launches.fold_pair(x, start, start, start, nbytes, x.dtype, "sum", 1)
+        collective_launches.fold_pair(start, start, start, nbytes, x.dtype, "sum", 1).run(xp)
 
     def step(nbytes: int = 4) -> None:
         launch(nbytes)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import functools
 import importlib
 import sys
 from collections.abc import Callable, Iterator
@@ -34,6 +35,9 @@ READ_ONLY_FLAG = 1
 
 DEFAULT_STREAMS = (0, 1)
 """CUDA's legacy default stream has two numbers."""
+
+UNORDERED = -1
+"""DLPack's stream of a consumer that orders the streams itself."""
 
 NOT_WRITABLE = "its library does not export it as writable"
 
@@ -75,6 +79,8 @@ class Borrowed:
                     "it requires a gradient; use tensor.detach(), or call under torch.no_grad()"
                 )
             x = x.detach()
+        if is_torch(x):
+            _require_its_values(x)
         self.view: Array = viewed(x)
         if self.view is not x:
             return
@@ -90,16 +96,17 @@ class Borrowed:
         if writable and _is_read_only(x, interface):
             raise TypeError("it is read-only; pass y = cupy.array(x), which then holds the result")
         self._stream = _stream_of(x, interface)
-        if hasattr(x, "__dlpack__"):  # only DLPack knows bf16; it also orders the streams
+        if hasattr(x, "__dlpack__"):  # only DLPack knows bf16
             return cupy_view(x)
         assert interface is not None
-        assert self._stream is not None
         # With a stream in the interface, cupy would make the host wait.
         view = cupy.asarray(
             SimpleNamespace(__cuda_array_interface__=interface | {"stream": None}, owner=x)
         )
         with gpu_of(view):
-            _order_streams(cupy, self._stream, cupy.cuda.get_current_stream().ptr)
+            # Versions 0 to 2 of the interface name no stream, and their arrays use the default one.
+            producer = self._stream or DEFAULT_STREAMS[0]
+            _order_streams(cupy, producer, cupy.cuda.get_current_stream().ptr)
         return view
 
     def give_back(self) -> None:
@@ -139,6 +146,9 @@ class TensorViews:
         plain = {(tensors[0].device, torch.strided, False)}
         if set(map(_kind_of_tensor, tensors)) != plain or any(map(torch.Tensor.is_neg, tensors)):
             return None
+        storages = map(torch.Tensor.untyped_storage, filter(torch.Tensor.numel, tensors))
+        if not all(map(torch.UntypedStorage.nbytes, storages)):  # `Borrowed` says what is wrong
+            return None
         addresses = map(torch.Tensor.data_ptr, tensors)
         layouts = map(torch.Tensor.stride, tensors), map(_shape_and_dtype, tensors)
         keys = list(zip(addresses, *layouts, strict=True))
@@ -156,10 +166,25 @@ class TensorViews:
         return cast(list[Array], views)
 
 
+@functools.cache
+def dtype_of_tensors(dtype: Any) -> np.dtype:
+    """Return numpy's dtype for one of PyTorch. Raises: TypeError if there is none."""
+    return np.dtype(str(dtype).removeprefix("torch."))
+
+
 def cupy_view(x: Any) -> Any:
-    """Return cupy's view of another library's GPU array, by DLPack."""
+    """Return cupy's view of another library's GPU array, by DLPack.
+
+    cupy's current stream waits for that library's work so far.
+    """
+    cupy = sys.modules["cupy"]
+    if not is_torch(x):
+        return cupy.from_dlpack(x)
+    # PyTorch would order the streams itself, but refuses the handle of a per-thread default stream.
     with _exporting(x):
-        return sys.modules["cupy"].from_dlpack(x)
+        view = cupy.from_dlpack(x.__dlpack__(stream=UNORDERED))
+        _order_streams(cupy, _stream_of(x, None) or 0, cupy.cuda.get_current_stream().ptr)
+    return view
 
 
 def _exporting(x: Any) -> Any:
@@ -280,6 +305,23 @@ def _has_no_memory(tensor: Any) -> bool:
     return hasattr(tensor, "__tensor_flatten__")
 
 
+def _require_its_values(tensor: Any) -> None:
+    """Raise TypeError if a tensor's memory does not hold its values, on whichever device."""
+    if tensor.is_neg():  # DLPack would drop the sign
+        raise TypeError("its negation is pending; first assign x = x.resolve_neg()")
+    if _is_freed(tensor):
+        raise TypeError("its storage has been freed; first resize that")
+
+
+def _is_freed(tensor: Any) -> bool:
+    """Return whether a tensor has elements but no memory, as FSDP leaves a parameter."""
+    if not tensor.numel() or tensor.layout is not sys.modules["torch"].strided:
+        return False
+    with contextlib.suppress(RuntimeError):  # it has no storage, which DLPack reports
+        return not tensor.untyped_storage().nbytes()
+    return False
+
+
 def _host_view(x: Any, writable: bool) -> Array:
     view = _tensor_view(x) if is_torch(x) else np.from_dlpack(x)
     if writable and not view.flags.writeable:
@@ -292,10 +334,6 @@ def _tensor_view(tensor: Any) -> Array:
     torch = sys.modules["torch"]
     if tensor.dtype == torch.bfloat16:
         return _tensor_view(tensor.view(torch.int16)).view(bfloat16)
-    if tensor.is_neg():  # DLPack would drop the sign
-        raise TypeError("its negation is pending; first assign x = x.resolve_neg()")
-    if tensor.numel() and tensor.layout is torch.strided and not tensor.untyped_storage().nbytes():
-        raise TypeError("its storage has been freed; first resize that")
     view = np.from_dlpack(tensor)
     # With a DLPack older than 1.0, every view is read-only.
     return view if view.flags.writeable else tensor.numpy()
@@ -327,11 +365,7 @@ def _stream_of(x: Any, interface: dict[str, Any] | None) -> int | None:
     """Return the stream on which the array's library works; None if it does not say."""
     if is_torch(x):  # its interface names no stream
         return int(sys.modules["torch"].cuda.current_stream(x.device).cuda_stream)
-    if interface is None:
-        return None
-    if interface.get("stream") is None and hasattr(x, "__dlpack__"):
-        return None
-    return interface.get("stream") or DEFAULT_STREAMS[0]
+    return None if interface is None else interface.get("stream")
 
 
 def _order_streams(cupy: Any, producer: int, consumer: int) -> None:

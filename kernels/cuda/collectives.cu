@@ -4,6 +4,10 @@
 //
 //   fold_pair_TYPE(TYPE* out, const TYPE* left, const TYPE* right, long n, int op, long divisor)
 //       out = (left OP right) / divisor, for n elements. `out` may be an operand.
+//   to_order_FLOAT(INT* x, long n, int is_max)
+//   from_order_FLOAT(...)
+//       f32 or f64 to integers of the same order and back, in place, as `of_floats` and
+//       `floats_into` of hpcai/comm/transport/mpi/reductions.py
 //   copy_spans(char* out, const char* x, const long* spans, long count, long lanes)
 //   widen_spans_HALF(...)
 //   narrow_spans_HALF(...)
@@ -142,6 +146,20 @@ HPCAI_TILE void fold_pair(X* out, const X* left, const X* right, long n, Runtime
     each_piece<V>(n, work, writes(out), reads(left), reads(right));
 }
 
+// Flipping all bits but the sign reverses the order of negative floats. A NaN becomes the integer
+// that wins, which no other float becomes.
+template <class Int, Int kInfinity, Int kNan>
+struct Order {
+    static constexpr Int kMax = kInfinity | (kInfinity - 1);
+    HPCAI_TILE static Int flip(Int x) { return x < 0 ? x ^ kMax : x; }
+    HPCAI_TILE static Int to(Int bits, bool is_max) {
+        return (bits & kMax) > kInfinity ? (is_max ? kMax : ~kMax) : flip(bits);
+    }
+    HPCAI_TILE static Int from(Int x, bool) { return x == kMax || x == ~kMax ? kNan : flip(x); }
+};
+using Order32 = Order<std::int32_t, 0x7F800000, 0x7FC00000>;
+using Order64 = Order<std::int64_t, 0x7FF0000000000000, 0x7FF8000000000000>;
+
 }  // namespace hpcai
 
 using namespace hpcai;
@@ -158,6 +176,19 @@ FOLD_PAIR(f32, float, float)
 FOLD_PAIR(f64, double, double)
 FOLD_PAIR(i32, std::int32_t, std::int32_t)
 FOLD_PAIR(i64, std::int64_t, std::int64_t)
+
+#define ORDER(WAY, TYPE, BITS)                                                                 \
+    extern "C" __global__ void WAY##_order_##TYPE(std::int##BITS##_t* x, long n, int is_max) { \
+        constexpr int V = 128 / BITS;                                                          \
+        const auto work = [is_max](std::int##BITS##_t* local) {                                \
+            for (int j = 0; j < V; ++j) local[j] = Order##BITS::WAY(local[j], is_max);         \
+        };                                                                                     \
+        each_piece<V>(n, work, updates(x));                                                    \
+    }
+ORDER(to, f32, 32)
+ORDER(from, f32, 32)
+ORDER(to, f64, 64)
+ORDER(from, f64, 64)
 
 // Packs the chunks of many ranks into a table, or back, in one launch.
 extern "C" __global__ void copy_spans(char* out, const char* x, const long* spans, long count,

@@ -5,8 +5,8 @@
 //   fold_TYPE(ACC* acc, const TYPE* x, long n, int op)
 //       acc = acc OP x
 //   fold_ranks_TYPE(TYPE* const* outs, int n_outs, const TYPE* const* xs, int ranks, int op,
-//                   long divisor, long from, long to)
-//       each of outs = all of xs folded in their order, / divisor, in elements from..to
+//                   long divisor, long offset, long nbytes)
+//       each of outs = all of xs folded in their order, / divisor, in these bytes
 //   divide_TYPE(TYPE* x, long divisor, long n)
 //       not for 16 bits
 //   narrow_HALF(HALF* out, const float* x, long n)
@@ -94,8 +94,9 @@ using namespace hpcai;
             reads(x));                                                                           \
     }                                                                                            \
     extern "C" __global__ void fold_ranks_##TYPE(X* const* outs, int n_outs, const X* const* xs, \
-                                                 int ranks, int op, long divisor, long from,     \
-                                                 long to) {                                      \
+                                                 int ranks, int op, long divisor, long offset,   \
+                                                 long nbytes) {                                  \
+        const long from = offset / long(sizeof(X)), to = from + nbytes / long(sizeof(X));        \
         fold_pieces<ACC>(outs, n_outs, xs, ranks, RuntimeOp{op}, ACC(divisor), from, to);        \
     }
 FOLD(f16, float, fp16)

@@ -65,8 +65,8 @@ def test_fold_ranks(kernels, name):
             np.int32(ranks),
             np.int32(code),
             divisor,
-            start,
-            stop,
+            start * xs[0].itemsize,
+            (stop - start) * xs[0].itemsize,
         ]
         kernels.launch(f"fold_ranks_{name}", grid, block, arguments, seed=seed)
         for x, expected in zip(xs, expectations, strict=True):

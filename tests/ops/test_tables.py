@@ -14,6 +14,7 @@ from hpcai.comm.base import protocols
 from hpcai.comm.checking import checks
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors import native as native_executor
+from hpcai.comm.gpu import actions
 from hpcai.comm.transport.shared_memory import node
 from hpcai.common import environment
 from hpcai.common.xp import CODES, CPU_DTYPES, DTYPES, FOLD_CODES, bfloat16
@@ -37,6 +38,9 @@ def stated_in_python():
         "key": upper(checks.FIELDS),
         "actions": native_executor.ACTIONS,
         "step": native_executor.Row._fields,
+        "gpu_actions": actions.ACTIONS,
+        "gpu_values": actions.VALUES,
+        "gpu_arrays": (actions.ARRAY_VALUES, actions.ALIGNMENT),
         "pack_rule": native_executor.PackRule._fields,
         "piece": schedule.PIECE_FIELDS,
         "schedule": (schedule.MAX_IN_FLIGHT, schedule.DIGEST.start, native_executor.OFFSET_BITS),
@@ -75,6 +79,9 @@ def test_python_numbers_its_enumerations_from_zero_in_table_order():
     )
     assert [*(FOLD_CODES[dtype] for dtype in (DTYPES | CPU_DTYPES).values()), checks.BYTES] == list(
         range(len(FOLD_CODES) + 1)
+    )
+    assert [getattr(actions, name) // actions.VALUE for name in actions.VALUES[1:]] == list(
+        range(1, len(actions.VALUES))
     )
     assert list(native.OPERATIONS.values()) == list(range(len(native.OPERATIONS)))
 

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from hpcai.common.xp import namespace
 from hpcai.ops import wire
 from hpcai.ops.gpu.collective_launches import code_wire
 from hpcai.ops.reference import wire as reference
@@ -87,11 +88,13 @@ def test_up_to_seven_terms_are_added_in_their_order(form):
 class OnGpu:
     @staticmethod
     def encode(form, table, scratch, x, residual, out, key):
-        code_wire("encode", form, table, BLOCKS, scratch, x, residual, out, np.uint32(key))
+        code_wire("encode", form, table, BLOCKS, scratch, x, residual, out, np.uint32(key)).run(
+            namespace(x)
+        )
 
     @staticmethod
     def decode(form, table, scratch, x, divisor):
-        code_wire("decode", form, table, BLOCKS, scratch, x, divisor)
+        code_wire("decode", form, table, BLOCKS, scratch, x, divisor).run(namespace(x))
 
 
 @pytest.mark.slow

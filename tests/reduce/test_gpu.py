@@ -15,7 +15,7 @@ from hpcai.comm.algorithms import compressed
 from hpcai.comm.algorithms.schedule import Code
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.levels import Levels, has_two_levels
-from hpcai.comm.gpu import executor as gpu
+from hpcai.comm.gpu import schedules
 from hpcai.common.version import PACKAGE_DIR
 from hpcai.common.xp import namespace
 from hpcai.compress import cast, quantize
@@ -327,11 +327,13 @@ def test_an_int8_bucket_takes_few_kernels_and_one_call(cupy, hosts):
 @pytest.mark.parametrize("nodes, kernels", [(2, 2), (4, 3), (16, 4), (64, 5), (250, 8), (1000, 9)])
 def test_the_coding_kernels_of_an_int8_bucket_grow_with_log_n(nodes, per_node, kernels):
     layout = NodeLayout.of_sizes([per_node] * nodes)
-    schedule = compressed.build(layout, 0, flat_call("int8", (), BUCKET + 3), gpu.DEVICE_PACING)
+    schedule = compressed.build(
+        layout, 0, flat_call("int8", (), BUCKET + 3), schedules.DEVICE_PACING
+    )
     assert sum(isinstance(step, Code) for step in schedule.steps) <= kernels
 
 
-@pytest.mark.parametrize("pacing", [gpu.DEVICE_PACING, gpu.STAGED_PACING])
+@pytest.mark.parametrize("pacing", [schedules.DEVICE_PACING, schedules.STAGED_PACING])
 def test_two_gpus_encode_and_decode_once_for_any_number_of_messages(pacing):
     schedule = compressed.build(NodeLayout.of_sizes([2]), 0, flat_call("bf16", (), BUCKET), pacing)
     assert sum(isinstance(step, Code) for step in schedule.steps) == 2

@@ -10,7 +10,8 @@ import pytest
 import hpcai
 from bench.training.gpu_nodes import meetings_of
 from hpcai.comm.base.layout import NodeLayout
-from hpcai.comm.gpu import executor
+from hpcai.comm.gpu import schedules
+from hpcai.comm.gpu.actions import array_buffers
 from hpcai.comm.gpu.nccl import Nccl
 from hpcai.common.xp import to_host
 from hpcai.errors import RankMismatch
@@ -102,7 +103,9 @@ def test_means_equal_those_of_cpus(xp, monkeypatch, codec, size, per_node, algor
     monkeypatch.setenv("HPCAI_ALGORITHM", algorithm)
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
     monkeypatch.setattr("hpcai.reduce.engine.gradient_means.MAX_PACKED_FOR_WIRE", 4000)
-    monkeypatch.setattr(executor, "NCCL_PACING", executor.NCCL_PACING._replace(block_bytes=12_000))
+    monkeypatch.setattr(
+        schedules, "NCCL_PACING", schedules.NCCL_PACING._replace(block_bytes=12_000)
+    )
 
     def program(comm, library):
         mean = mean_of(comm, library, codec, warmup_steps=1)
@@ -154,15 +157,15 @@ def test_a_rank_that_departs_from_a_repeated_call_is_reported_or_served(xp):
 def test_a_host_may_publish_its_next_bucket_before_another_has_read_the_last(xp):
     def program(comm):
         x = comm.symmetric_empty(2, "f4", xp)
-        peers = comm.dispatch.device.peers
-        peers.publish_bucket([x.data.ptr])
+        locator = comm.dispatch.device.peers.locator
+        locator.publish([x.data.ptr])
         for turn in range(2):
             comm.barrier()
             if comm.rank == turn:
-                assert peers.buckets_lie_alike()
-                peers.publish_bucket([x[1 - turn :].data.ptr])
+                assert array_buffers(locator.placement())[0].bases
+                locator.publish([x[1 - turn :].data.ptr])
         comm.barrier()
-        assert not peers.buckets_lie_alike()
+        assert not array_buffers(locator.placement())[0].bases
 
     run_on_gpus(2, program)
 
@@ -170,7 +173,7 @@ def test_a_host_may_publish_its_next_bucket_before_another_has_read_the_last(xp)
 @pytest.mark.parametrize("has_fence", [True, False])
 def test_gpus_wait_in_the_fence_for_a_late_neighbor(xp, monkeypatch, has_fence):
     if not has_fence:
-        monkeypatch.setattr(Nccl, "fence", lambda *_: lambda: None)
+        monkeypatch.setattr(Nccl, "add_fence", lambda *_: None)
     is_open = threading.Event()
 
     def program(comm):

@@ -72,7 +72,7 @@ def _check_and_run(comm: DeviceComm, call: CallRecord) -> None:
             x[...] = x != 0
         return
     if on_gpu:
-        from hpcai.comm.gpu.device import collective as gpu_collective
+        from hpcai.comm.gpu.doors import collective as gpu_collective
 
         gpu_collective(comm, call)
         return

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 import numpy as np
@@ -45,7 +46,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 BARRIER = CallRecord("barrier")
-BARRIER_KEY = BARRIER.key()
 
 RANKS_PER_STEP = 4
 """The counts and pieces of this many ranks take about as much memory as a step.
@@ -84,6 +84,7 @@ class Dispatch:
         checked_calls: the number of calls that did not take the fast path.
         algorithm: what "auto" stands for in an all-reduce: $HPCAI_ALGORITHM, or "auto".
         device: exchanges GPU arrays, once there have been any (gpu/device.py).
+        repeat_on_gpu: runs a prepared call on such arrays (gpu/doors.py); None until then.
         log: gives the lines of HPCAI_LOG.
         mixes_gpu_and_host: whether some ranks pass GPU arrays, and others host arrays.
     """
@@ -96,6 +97,7 @@ class Dispatch:
         self.log = explain.CommLog(transport)
         self.checked_calls = 0
         self.device: Any = None
+        self.repeat_on_gpu: Callable[..., bool] | None = None
         self.mixes_gpu_and_host = False
         self.algorithm = host_algorithm()
         self.memory: node.Node | None = None
@@ -160,8 +162,9 @@ class Dispatch:
 
     @property
     def waiting_parts(self) -> list[Any]:
-        """The objects that time this rank's waits: transport, shared memory and runner."""
-        parts = (self.transport, self.memory and self.memory.native, self._runner)
+        """The objects that time this rank's waits: transport, shared memory and executors."""
+        on_gpu = self.device and self.device.executor.native
+        parts = (self.transport, self.memory and self.memory.native, self._runner, on_gpu)
         return [part for part in parts if part is not None]
 
     def limit_waits(self, seconds: float) -> None:
@@ -172,6 +175,8 @@ class Dispatch:
             self.memory.native.timeout_s = seconds
         if self._runner is not None:
             self._runner.limit_waits(seconds)
+        if self.device is not None:
+            self.device.executor.native.timeout_s = seconds
 
     def guarded(self, kind: str, call: Callable[..., T], *arguments: Any) -> T:
         """Return `call(*arguments)`, during which the guard refuses other calls."""
@@ -225,18 +230,17 @@ class Dispatch:
         # Reached only if `check` returns, which the type NoReturn must exclude.
         raise problem
 
-    def meet(self, kind: str) -> None:
-        """Run a barrier of this node's ranks, inside a call that they have compared.
+    def comparison(self, call: CallRecord) -> Callable[[], int]:
+        """Return a function that compares this call again and again, and returns a status.
 
-        The hosts of a node's GPUs meet here between their kernels (gpu/node.py).
+        Where the kernels compare, it makes no Python call. It serves the thread that calls now.
         """
-        memory = self.node_memory
-        assert memory is not None
-        if status := memory.native.agree(BARRIER_KEY):
-            # Between nodes only this node's ranks are here, and `fail` may need all ranks.
-            if self.memory is None:
-                memory.raise_failure(status, kind)
-            self.fail(status, CallRecord(kind))
+        key = call.key(self.rank, self.guard.thread)
+        if self.size == 1:
+            return int  # which returns DONE
+        if self.memory is not None:
+            return partial(self.memory.native.agree, key)
+        return self.runner.comparison(key, call.kind)
 
     # Running.
 

@@ -147,6 +147,12 @@ def binding(transport: MpiTransport, lane: int) -> tuple[Any, ...]:
     return library, abi.handle_bytes(MPI), transport.first_tag + lane, transport.size, members
 
 
+def surroundings(node: Node | None) -> tuple[Any, bool, bool]:
+    """Return what an executor's waits need: the node, whether it is crowded, and a spare core."""
+    is_oversubscribed = launch().local_size > host.node_cores()
+    return None if node is None else node.native, is_oversubscribed, placement.has_spare_core()
+
+
 class NativeExecutor:
     """Runs one rank's schedules over MPI. native: the kernels' object, which has the fast path."""
 
@@ -155,17 +161,11 @@ class NativeExecutor:
         self.transport = transport
         self.node = node
         self._connections: tcp_ring.TcpConnections | None = None
-        is_oversubscribed = launch().local_size > host.node_cores()
-        self.native = native.kernels().Executor(
-            *binding(transport, LANE),
-            None if node is None else node.native,
-            is_oversubscribed,
-            placement.has_spare_core(),
-        )
+        self.native = native.kernels().Executor(*binding(transport, LANE), *surroundings(node))
         self.native.rank = transport.rank
         self.native.timeout_s = transport.timeout_s
         self.native.serve_python(
-            threading.main_thread().ident, transport.expected, _progress_of(transport)
+            threading.main_thread().ident, transport.expected, progress_of(transport)
         )
 
     @property
@@ -212,33 +212,38 @@ class NativeExecutor:
 
     def raise_failure(self, status: int, name: str) -> NoReturn:
         """Raise the error of the call `name`, which this rank has left half-way."""
-        transport = self.transport
-        if self.native.failed_on_node:
-            assert self.node is not None
-            if status != STALLED:
-                self.node.raise_failure(status, name)
-            self.node.raise_if_lost(name, self.node.native.missing())
-        if status == STALLED:
-            raise timeouts.stall_error(transport, name, transport.missing)
-        rank = transport.ranks[transport.rank]
-        if status == LINK_FAILED and self.native.is_on_connections:
-            time.sleep(tcp_ring.ENDING_S)
-            reason = os.strerror(self.native.link_error)
-            raise RankFailed(
-                f"another rank failed while rank {rank} waited in {name}, on a connection to a "
-                f"neighbor: {reason}"
-            )
-        if status == LINK_FAILED:
-            with transport.failing(AGREEMENT):
-                raise transport.MPI.Exception(self.native.link_error)
-        assert status == shared_memory.ABANDONED
+        raise_failure(self.native, self.transport, self.node, status, name)
+
+
+def raise_failure(
+    executor: Any, transport: Any, node: Node | None, status: int, name: str
+) -> NoReturn:
+    """As NativeExecutor.raise_failure, for the kernels' executor of CPUs or of GPUs."""
+    if executor.failed_on_node:
+        assert node is not None
+        if status != STALLED:
+            node.raise_failure(status, name)
+        node.raise_if_lost(name, node.native.missing())
+    if status == STALLED:
+        raise timeouts.stall_error(transport, name, transport.missing)
+    rank = transport.ranks[transport.rank]
+    if status == LINK_FAILED and executor.is_on_connections:
+        time.sleep(tcp_ring.ENDING_S)
+        reason = os.strerror(executor.link_error)
         raise RankFailed(
-            f"rank {rank} cannot call {name}: another rank failed in an earlier "
-            f"call{transport.advice}"
+            f"another rank failed while rank {rank} waited in {name}, on a connection to a "
+            f"neighbor: {reason}"
         )
+    if status == LINK_FAILED:
+        with transport.failing(AGREEMENT):
+            raise transport.MPI.Exception(executor.link_error)
+    assert status == shared_memory.ABANDONED
+    raise RankFailed(
+        f"rank {rank} cannot call {name}: another rank failed in an earlier call{transport.advice}"
+    )
 
 
-def _progress_of(transport: Transport) -> Callable[[], None]:
+def progress_of(transport: Transport) -> Callable[[], None]:
     """Return `transport.progress`, without keeping the transport alive."""
     method = weakref.WeakMethod(transport.progress)
 

@@ -9,7 +9,7 @@ elementwise.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
@@ -73,6 +73,11 @@ def call_of(kind: str, x: Array, op: str, root: int, size: int) -> Call:
         # These calls have no root. In its place MAY_ROUND lets partial sums travel as 16 bits.
         return call._replace(may_round=widens and (root == MAY_ROUND or is_exact))
     return call._replace(root=int(root))
+
+
+def _digest_of_comparison(key: checks.Key) -> int:
+    validity, *other_fields = key
+    return checks.digest((validity + ONLY_COMPARED, *other_fields))
 
 
 class Runner:
@@ -188,9 +193,20 @@ class Runner:
     def agree(self, key: checks.Key, name: str) -> int:
         """Compare the call `name` with the other ranks' calls. Return DONE, MISMATCH or NESTED."""
         # The schedule is an opening and nothing else, so it meets that of any other call.
-        validity, *other_fields = key
-        digest = checks.digest((validity + ONLY_COMPARED, *other_fields))
+        digest = _digest_of_comparison(key)
         return self._execute(Call("agree"), (NOTHING,), "", "", name, digest, Way())
+
+    def comparison(self, key: checks.Key, name: str) -> Callable[[], int]:
+        """Return a function that does what `agree` does, natively if it can."""
+        if self.executor.native is None:
+            return partial(self.agree, key, name)
+        digest = _digest_of_comparison(key)
+        return partial(self.executor.native.run, self._opening, digest, (NOTHING,), 0)
+
+    @cached_property
+    def _opening(self) -> Any:
+        schedule = self.schedule(Call("agree"), "", self.pacing._replace(overlaps=False))
+        return self.executor.compile(Routine(schedule, NOTHING.dtype, "sum"))
 
     def run(
         self,

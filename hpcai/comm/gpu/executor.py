@@ -1,253 +1,272 @@
-"""The GPU executor: folds and copies are kernels, and messages are sent from GPU memory.
+"""The GPU executor: it compares a call with the other ranks', and has its list replayed natively.
 
-A CUDA-aware MPI gets device addresses. Any other transport gets pinned memory, segment by segment.
-NCCL can carry the records of a wire format instead.
-The ranks have compared their calls in host memory before, so these schedules have no opening.
+    first call:   kind, size, dtype, placement -> route (routes.py) -> list of actions (actions.py)
+    later calls:  compare with the other ranks -> look up the list -> replay it
 
-gpu/plan.py turns a schedule's steps into *actions*, and adds the host's waits for the GPU, which
-MPI needs because it knows nothing of streams. A *staged* message passes through pinned memory. To
-*fold* is to reduce elementwise.
+The *placement* says which of the call's arrays are symmetric on all ranks of the node, and how they
+are aligned. Ranks publish their addresses before they compare, so it needs no meeting of its own.
+
+Each rank prepares and drops its lists alone. Preparing is collective only where it sets up what no
+earlier list has needed, such as NCCL or a larger workspace, and then no rank has that list yet.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Collection, Sequence
+import contextlib
+import ctypes
+import os
+import threading
+from array import array
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from functools import partial
+from typing import Any, NoReturn
 
 import numpy as np
 
-from hpcai.comm.algorithms.schedule import (
-    ARRAY,
-    SCRATCH,
-    Await,
-    Code,
-    Copy,
-    Fold,
-    OnNode,
-    Pacing,
-    Receive,
-    Send,
-    Span,
-)
-from hpcai.comm.base.protocols import Pending, Transport
-from hpcai.comm.executors.python import LANE, Buffers, Routine
+from hpcai.comm.base.protocols import Pending
+from hpcai.comm.checking.checks import CallRecord
+from hpcai.comm.executors import native as cpu_executor
+from hpcai.comm.executors.dispatch import Dispatch
+from hpcai.comm.executors.plan_cache import Plan, PlanCache
+from hpcai.comm.executors.python import LANE
 from hpcai.comm.gpu import memory, pinned
-from hpcai.comm.gpu import plan as gpu_plan
-from hpcai.comm.gpu.direct import NodeCall
-from hpcai.comm.gpu.nccl import Nccl
-from hpcai.comm.gpu.node import NodeGpus
-from hpcai.comm.gpu.plan import (
-    Action,
-    AwaitGpu,
-    Copies,
-    Download,
-    NcclGroup,
-    NodeSteps,
-    Record,
-    Upload,
+from hpcai.comm.gpu.actions import (
+    STAGING,
+    STAGING_EVENT,
+    STREAM,
+    WORK_NUMBER,
+    ActionList,
+    Buffer,
+    array_buffers,
 )
+from hpcai.comm.transport.mpi.transport import MpiTransport
+from hpcai.comm.transport.shared_memory import node
 from hpcai.comm.watchdog import streams
-from hpcai.common.xp import Array
-from hpcai.ops import wire
-from hpcai.ops.gpu import collective_launches as kernels
-from hpcai.ops.gpu.device import address
+from hpcai.ops import native
+from hpcai.ops.gpu import libraries
 
-DEVICE_PACING = Pacing(segment_bytes=8 << 20, depth=2, copy_bytes=64 << 20, block_bytes=128 << 20)
-"""For a CUDA-aware MPI. Each folded segment costs a launch and a wait, so segments are long."""
+DRIVER_FUNCTIONS = (
+    *("cuLaunchKernel", "cuMemcpyAsync", "cuMemsetD8Async"),
+    *("cuEventRecord", "cuStreamWaitEvent", "cuEventQuery"),
+    *("cuCtxPushCurrent_v2", "cuCtxPopCurrent_v2"),
+)
+"""As `Driver` in kernels/cpu/gpu/replay.cpp."""
 
-STAGED_PACING = Pacing(segment_bytes=2 << 20, depth=3, block_bytes=128 << 20)
-"""Through pinned memory, where the copies of some segments overlap with the transfer of others."""
+WORDS_PER_STEP = 12
+"""So many words of a list take the memory of a step of the CPU's, in which plans are limited."""
 
-NCCL_PACING = Pacing(segment_bytes=1 << 62, depth=1, block_bytes=128 << 20, in_rounds=True)
-"""NCCL cuts messages into segments itself."""
+_abandoned: list[object] = []
+"""The memory of calls that failed with messages in flight, which MPI may still use."""
+
+AddActions = Callable[[ActionList, list[Buffer], bool], None]
+"""add(actions, arrays, has_source) appends the work of a call."""
 
 
-@dataclass
-class GpuProgram:
-    """The actions of a routine, with their tables on the GPU.
+@dataclass(eq=False)
+class PreparedCall:
+    """A kind of call, whose arguments have been checked.
 
-    uses_node: whether the GPUs of a node work in each other's memory.
+    Attributes:
+        record: what the ranks compare. Its array only has a shape and a dtype.
+        compare: does that, and returns a status.
     """
 
-    actions: Sequence[Action]
-    routine: Routine
-    uses_node: bool = False
+    record: CallRecord
+    compare: Callable[[], int]
+    add_actions: AddActions
 
 
 class GpuExecutor:
-    """Runs one rank's schedules on GPU arrays.
+    """Runs one rank's calls on the current GPU.
 
-    pacing: how the schedules for this executor must cut their messages.
-    node: runs the steps among the GPUs of this node, or None.
+    Attributes:
+        calls: the PreparedCall of each kind of call, as the `routine` of a plan.
+        locator: finds arrays in symmetric memory; peers.py replaces it by one that knows some.
+        workspace: its address, and that of its table of bases.
+        last_work: its event follows all work of the calls so far.
+        side_streams: for copies beside kernels. They do not wait for the default stream.
     """
 
-    def __init__(
-        self,
-        transport: Transport,
-        xp: Any,
-        node: NodeGpus | None,
-        staged: Collection[int],
-        last_event: Any,
-        nccl: Nccl | None = None,
-    ):
-        """Make an executor.
-
-        Args:
-            node: runs the `OnNode` steps.
-            staged: the ranks whose messages pass through pinned memory.
-            last_event: the caller records it after each call, and makes the stream of the next
-                call wait for it.
-            nccl: carries the messages that are not staged, in place of the transport.
-        """
-        self._transport = transport
+    def __init__(self, dispatch: Dispatch, xp: Any):
+        transport = dispatch.transport
+        self._dispatch = dispatch
         self._xp = xp
-        self.node = node
-        self._last_event = last_event
-        self._staged = staged
-        self._nccl = nccl
+        self._gpu = xp.cuda.Device()
+        self._gpu.use()  # a new thread has no context yet
+        self.forget()
+        self.locator = native.kernels().Locator(0, 0, 1)
+        self.workspace = 0, 0
+        self.last_work = streams.WatchedWork(transport, xp.cuda.Event(disable_timing=True))
+        self.side_streams = [xp.cuda.Stream(non_blocking=True) for _ in range(2)]
         self._staging = pinned.Staging(transport, xp)
-        # Both ends must cut a message alike, so one pacing serves all peers, even if some are
-        # staged.
-        self.pacing = STAGED_PACING if len(staged) == transport.size else DEVICE_PACING
-        if nccl is not None:
-            self.pacing = NCCL_PACING
-        self._scratch: list[Array] = []  # at most one array; a list, which outlives this object
-        self._idle_events: list[Any] = []
-        # cupy reuses freed memory at once, while queued kernels may still work in it.
-        streams.keep_after(self, last_event, self._scratch)
+        self._scratch = [xp.empty(0, np.uint8)]  # in a list, which outlives this object
+        self._in_flight: dict[int, Pending] = {}
+        # cupy reuses freed memory at once, while queued work may still use it.
+        streams.keep_after(self, self.last_work.event, (self._scratch, self._staging.arenas))
+        # Nsight names its library in this variable. Without it a range would still cost two calls.
+        self._nvtx = xp.cuda.nvtx if os.environ.get("NVTX_INJECTION64_PATH") else None
+        self._sends_natively = not cpu_executor.why_not(transport)
+        self.native = self._new_replayer()
 
-    def compile(self, routine: Routine) -> GpuProgram:
-        """Return what `run` takes, and grow the scratch memory if necessary."""
-        schedule = routine.schedule
-        actions = gpu_plan.plan(schedule.steps, self._staged, by_nccl=self._nccl is not None)
-        # Tables go to the GPU once, here, so that a call uploads nothing.
-        for i, action in enumerate(actions):
-            if isinstance(action, Copies):
-                actions[i] = action._replace(spans=self._xp.asarray(action.spans))
-            elif isinstance(action, Code):
-                actions[i] = action._replace(pieces=self._xp.asarray(action.table()))
-        if not self._scratch or self._scratch[0].size < schedule.scratch_bytes:
-            # Queued kernels may still use the old scratch, which cupy would hand out again at once
-            # on the stream that allocated it.
-            streams.keep_until(self._last_event, self._scratch[:])
-            self._scratch[:] = [self._xp.empty(schedule.scratch_bytes, np.uint8)]
-        uses_node = any(isinstance(action, NodeSteps) for action in actions)
-        program = GpuProgram(actions, routine, uses_node)
-        # The cache may drop the program while kernels still read its tables.
-        streams.keep_after(program, self._last_event, actions)
-        return program
+    def _new_replayer(self) -> Any:
+        transport = self._dispatch.transport
+        link: Any = [0] * 5, 0, 0, 0, []
+        if isinstance(transport, MpiTransport) and self._sends_natively:
+            link = cpu_executor.binding(transport, LANE)
+        replayer = native.kernels().Replayer(
+            *link, *cpu_executor.surroundings(self._dispatch.node_memory)
+        )
+        replayer.timeout_s = transport.timeout_s
+        driver = libraries.driver()
+        context = ctypes.pointer(ctypes.c_uint64())
+        self._xp.cuda.runtime.check_status(driver.cuCtxGetCurrent(context))
+        replayer.use_cuda(libraries.addresses(driver, DRIVER_FUNCTIONS), context[0])
+        # The program's own messages move during a wait, or their peers would wait for this GPU too.
+        in_flight = array("q", [0]) if transport.in_flight is None else transport.in_flight
+        progress = cpu_executor.progress_of(transport)
+        main_thread = threading.main_thread().ident
+        replayer.serve_python(main_thread, in_flight, in_flight.buffer_info()[0], progress)
+        return replayer
 
-    def run(self, program: GpuProgram, arrays: Buffers, activity: str, key: int = 0) -> None:
-        """Run a program.
+    def forget(self) -> None:
+        """Prepare all calls anew, since what they were prepared for has changed."""
+        self.calls = PlanCache()
+        self._lists = PlanCache()
 
-        When it returns, all messages have ended, and the rest is queued on the stream.
+    def run(
+        self,
+        call: PreparedCall,
+        owners: object,
+        addresses: Sequence[int],
+        stream: int,
+        values: tuple[int, int, int, int] = (0, 0, 0, 0),
+    ) -> bool:
+        """Compare a call, and queue it on a stream. When it returns, all messages have ended.
 
         Args:
-            activity: names the call in errors.
-            key: of stochastic rounding.
+            owners: the arrays, which are kept if the call fails.
+            values: RANDOM_KEY, SOURCE, RESULT and RESIDUAL.
+        Returns: False, with nothing done, if other ranks have passed host arrays.
         """
-        transport = self._transport
-        xp = self._xp
-        staging = self._staging
-        x = self._scratch[0]  # tells the launches the array library
-        buffers = arrays[ARRAY], x, *arrays[1:]
-        # A call without error feedback has no residual, which the kernels get as a null pointer.
-        bases = [0 if buffer is None else address(buffer) for buffer in buffers]
-        schedule, dtype, op, _ = program.routine
-        fold_dtype = program.routine.fold_dtype
-        in_flight: dict[int, Pending] = {}
-        events: deque[Any] = deque()
-        downloaded: deque[Array] = deque()
+        kind = call.record.kind
+        dispatch = self._dispatch
+        streams.latest_gpu = self._gpu
+        if self._nvtx is not None:
+            self._nvtx.RangePush(f"hpcai {kind}")
+        try:
+            self.locator.publish(addresses)
+            dispatch.checked_calls += 1
+            if status := call.compare():
+                dispatch.fail(status, call.record)
+                return False
+            key = call, self.locator.placement(), values[1] != 0
+            plan = self._lists.get(key) or self._prepare(*key)
+            words, actions = plan.routine, plan.details
+            staging = 0, 0
+            if actions.staging_bytes:
+                staging = self._staging.take(actions.staging_bytes, kind)
+            number = self.last_work.start(kind, is_timed=actions.may_block)
+            memories = self._scratch[0].data.ptr, *self.workspace, *staging
+            try:
+                all_values = 0, stream, number, *values, *memories
+                if status := self.native.replay(words, actions.callbacks, all_values, self.locator):
+                    self._raise_failure(status, kind)
+            except BaseException:
+                self._abandon(owners, stream)
+                raise
+            finally:
+                self.last_work.end()
+            return True
+        finally:
+            if self._nvtx is not None:
+                self._nvtx.RangePop()
 
-        def at(span: Span) -> int:
-            # Kernels take plain addresses, which spares a cupy view for each step.
-            return bases[span.buffer] + span.start
+    def _prepare(self, call: PreparedCall, placement: bytes, has_source: bool) -> Plan:
+        """Make and keep the list of a call."""
+        streams.run_cleanups()
+        last_event = self.last_work.event
+        with self._gpu, self._dispatch.guard.nested():  # setting up makes further calls
+            self._gpu.use()  # a new thread has no context, which MPI needs
+            body = ActionList(self._xp)
+            call.add_actions(body, array_buffers(placement), has_source)
+            if self._scratch[0].size < body.scratch_bytes:
+                streams.keep_until(last_event, self._scratch[:])
+                self._scratch[0] = self._xp.empty(body.scratch_bytes, np.uint8)
+            # Tables and new memory belong to cupy's current stream, but a replay may take another.
+            with streams.in_turn(last_event):
+                words = self._framed(body)
+        # The cache may drop the list while kernels still read its tables.
+        streams.keep_after(body, last_event, body.kept)
+        steps = len(body.words) // WORDS_PER_STEP
+        return self._lists.keep((call, placement, has_source), Plan(words, steps, details=body))
 
-        def on_device(span: Span) -> Any:
-            # It refers to the buffer, which so stays allocated while the message is in flight.
-            return memory.DeviceBytes(at(span), span.nbytes, buffers[span.buffer])
+    def _framed(self, body: ActionList) -> bytes:
+        """Return a call's actions between those that order it and show it to the watchdog."""
+        first, last = ActionList(self._xp), ActionList(self._xp)
+        finished, begun = self.last_work.counters
+        turns = [event.ptr for event in (self.last_work.event, *body.turns)]
+        for event in turns:
+            first.wait_on_stream(event)  # the last call may have used another stream
+        first.add("FILL", begun, WORK_NUMBER, 1, STREAM)
+        last.add("FILL", finished, WORK_NUMBER, 2, STREAM)
+        for event in (*turns, *[STAGING_EVENT] * bool(body.staging_bytes)):
+            last.record(event)
+        return (first.words + body.words + last.words).tobytes()
 
-        for index, action in enumerate(program.actions):
-            match action:
-                case Send(slot, peer, span):
-                    sent = downloaded.popleft() if peer in self._staged else on_device(span)
-                    in_flight[slot] = transport.send(sent, peer, LANE)
-                case Receive(slot, peer, span):
-                    if peer not in self._staged:
-                        buffer = on_device(span)
-                    else:
-                        buffer = staging.receive_buffer(slot, span.nbytes)
-                    in_flight[slot] = transport.receive(buffer, peer, LANE)
-                case Await(slot):
-                    in_flight.pop(slot).wait()
-                case Record():
-                    # Events are reused, so that repeated calls create none.
-                    if self._idle_events:
-                        event = self._idle_events.pop()
-                    else:
-                        # It is only waited for, and an event without a timestamp costs less.
-                        event = xp.cuda.Event(disable_timing=True)
-                    events.append(event)
-                    event.record()
-                case AwaitGpu():
-                    # Not cupy's own wait, which has no timeout, and would not move MPI's messages.
-                    streams.synchronize(events[0], transport, activity)
-                    self._idle_events.append(events.popleft())
-                case Fold(out, left, right, divisor):
-                    kernels.fold_pair(
-                        x, at(out), at(left), at(right), out.nbytes, fold_dtype, op, divisor
-                    )
-                case Code(values, table, terms, records, divisor):
-                    # The table lies on the GPU, so the host counts the blocks by their records.
-                    # Decoding writes none, but each of its terms has one for every block.
-                    blocks = (records or terms[0]).nbytes // wire.record_bytes(schedule.form)
-                    operands = schedule.form, table, blocks, bases[SCRATCH], at(values)
-                    if records is None:
-                        kernels.code_wire("decode", *operands, divisor)
-                    else:
-                        # cupy would pass a Python int as 64 bits, but the kernel's key has 32.
-                        kernels.code_wire(
-                            "encode", *operands, bases[ARRAY], at(records), np.uint32(key)
-                        )
-                case NcclGroup(messages):
-                    assert self._nccl is not None
-                    self._nccl.exchange(messages, buffers)
-                case Download(sends, follows_event):
-                    sources = [(at(send.span), send.span.nbytes) for send in sends]
-                    # Bytes that a kernel has just written may be copied only after its event.
-                    event = events[0] if follows_event else None
-                    downloaded.extend(staging.download(sources, event, activity))
-                    if follows_event:
-                        self._idle_events.append(events.popleft())
-                case Upload(slot, span):
-                    staging.upload(slot, at(span), activity)
-                case Copy(out, source) if out.nbytes == source.nbytes:
-                    memory.copy(xp, at(out), at(source), out.nbytes)
-                case Copy(out, source):
-                    count = min(out.nbytes, source.nbytes) // 2  # of 16-bit floats
-                    kernels.cast(x, at(out), at(source), count, gpu_plan.cast_of(action), dtype)
-                case Copies(out, source, spans, longest, cast):
-                    kernels.copy_spans(
-                        spans, bases[out.buffer], bases[source.buffer], longest, cast, dtype
-                    )
-                case NodeSteps(OnNode(kind, span, itemsize, owners, root, _, divisor), spans):
-                    assert self.node is not None
-                    call = NodeCall(kind, owners, root, fold_dtype, op, divisor)
-                    shares_fence = _shares_fence(program.actions, index, kind)
-                    self.node.run(bases[span.buffer], spans, itemsize, call, shares_fence)
+    # Messages. Threads, TLS and an unknown MPI have no native link, so their transport is called.
 
+    def add_message(
+        self, actions: ActionList, action: str, slot: int, peer: int, address: int, nbytes: int
+    ) -> None:
+        """Append the start of a "SEND" or a "RECEIVE", at an address of the GPU or of STAGING."""
+        if self._sends_natively:
+            actions.add(action, slot, peer, address, nbytes)
+        elif STAGING <= address < STAGING_EVENT:
+            staged = slice(address - STAGING, address - STAGING + nbytes)
+            actions.callback(lambda: self._start(action, slot, peer, self._staging.current[staged]))
+        else:
+            start = partial(self._start, action, slot, peer)
+            actions.callback(lambda at: start(memory.DeviceBytes(at, nbytes, None)), address)
 
-def _shares_fence(actions: Sequence[Action], index: int, kind: str) -> bool:
-    """Return whether this step on the node can do without its own fence (see node.py).
+    def add_message_wait(self, actions: ActionList, slot: int) -> None:
+        """Append the wait for the message in a slot."""
+        if self._sends_natively:
+            actions.add("MESSAGE_WAIT", slot)
+        else:
+            actions.callback(partial(self._wait, slot))
 
-    The arrays of a stage need one fence before their first reduce-scatter, and one after their
-    last all-gather. The schedule's `joins` says which steps belong together. Adjacency would not,
-    since a rank without a rail has no steps between two stages, and all ranks must fence alike.
-    """
-    # `joins` marks the later of two steps. An all-gather's fence follows its kernel, so it can be
-    # left out if the next step joins.
-    later = index + 1 if kind == "allgather" else index
-    action = actions[later] if later < len(actions) else None
-    return isinstance(action, NodeSteps) and action.first.joins
+    def _start(self, action: str, slot: int, peer: int, x: Any) -> None:
+        transport = self._dispatch.transport
+        start = transport.send if action == "SEND" else transport.receive
+        self._in_flight[slot] = start(x, peer, LANE)
+
+    def _wait(self, slot: int) -> None:
+        self._in_flight[slot].wait()
+        del self._in_flight[slot]
+
+    # Failing.
+
+    def _raise_failure(self, status: int, kind: str) -> NoReturn:
+        """Raise the error of a call that this rank has left half-way."""
+        dispatch = self._dispatch
+        self._xp.cuda.runtime.check_status(
+            self.native.cuda_error
+        )  # the driver's codes are the same
+        if self.native.nccl_error:
+            raise self._xp.cuda.nccl.NcclError(self.native.nccl_error)
+        if status == node.STALLED and self.native.awaited_event:
+            raise streams.gpu_stalled(dispatch.transport, kind)
+        node_memory = dispatch.node_memory
+        cpu_executor.raise_failure(self.native, dispatch.transport, node_memory, status, kind)
+
+    def _abandon(self, owners: object, stream: int) -> None:
+        """Protect the memory of a call that has failed, on which work may still be under way."""
+        if self.native.must_keep_array or self._in_flight:
+            _abandoned.append((owners, self._scratch[:], self._staging.current))
+        runtime = self._xp.cuda.runtime
+        with self._gpu, contextlib.suppress(runtime.CUDARuntimeError):  # which may be the failure
+            for side in self.side_streams:  # later work must not overtake their copies
+                copied = side.record()
+                runtime.streamWaitEvent(stream, copied.ptr)
+            runtime.eventRecord(self.last_work.event.ptr, stream)

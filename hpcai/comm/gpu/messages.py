@@ -31,7 +31,7 @@ import numpy as np
 
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.protocols import Pending, Transport, start_channel, start_expected
-from hpcai.comm.gpu import memory, slots
+from hpcai.comm.gpu import memory, mpi_aware, slots
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.mpi.requests import progress_in_background
 from hpcai.comm.transport.threads import ThreadTransport
@@ -86,7 +86,7 @@ class GpuMessages:
 
         On a node it would need CUDA IPC, as slots do.
         """
-        return len(self._layout.nodes) > 1 and self._is_cuda_aware and not self._is_on_node(peer)
+        return len(self._layout.nodes) > 1 and self._is_cuda_aware() and not self._is_on_node(peer)
 
     def stream(self, xp: Any, lane: int, receives: bool) -> CopyStream:
         """Return the current GPU's stream for the copies of a lane and direction."""
@@ -102,17 +102,17 @@ class GpuMessages:
         if gpu not in self._on_program_stream:
             event = xp.cuda.Event(disable_timing=True)
             self._on_program_stream[gpu] = streams.WatchedWork(self.transport, event)
-        work = self._on_program_stream[gpu]
-        work.begin()
-        return work.watching(activity)
+        return self._on_program_stream[gpu].watching(activity, shows_begin=True)
 
     def _is_on_node(self, peer: int) -> bool:
         return self._layout.node_of(peer) == self._layout.node_of(self.transport.rank)
 
-    @cached_property
     def _is_cuda_aware(self) -> bool:
-        from hpcai.comm.gpu import mpi_aware
+        """Two ranks cannot prove the library by themselves, but a later collective may."""
+        return self._is_allowed or mpi_aware.has_proven(self.transport)
 
+    @cached_property
+    def _is_allowed(self) -> bool:
         is_allowed = mpi_aware.is_allowed(self.transport)
         if not is_allowed and self.transport.ranks[self.transport.rank] == 0:
             mpi_aware.announce_staging(self.transport)

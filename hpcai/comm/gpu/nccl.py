@@ -1,4 +1,7 @@
-"""NVIDIA's library of collectives, through cupy: `algorithm="nccl"`. It needs one GPU per rank."""
+"""NVIDIA's library of collectives: `algorithm="nccl"`. It needs one GPU per rank.
+
+cupy makes its communicators, and the native replay calls its functions.
+"""
 
 from __future__ import annotations
 
@@ -14,23 +17,25 @@ import threading
 import time
 import warnings
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from hpcai.comm.algorithms.schedule import Receive, Send
 from hpcai.comm.base import votes
 from hpcai.comm.base.protocols import Transport
+from hpcai.comm.checking.checks import CallRecord
+from hpcai.comm.gpu.actions import ALIGNMENT, ActionList, Buffer
 from hpcai.comm.gpu.peers import GpuSetupError, run_on_all
 from hpcai.comm.launch import host, visible_gpus
-from hpcai.comm.transport.mpi import deadlines, reductions
+from hpcai.comm.transport.mpi import deadlines
 from hpcai.comm.watchdog import background, streams
 from hpcai.common.integers import ceil_div, round_up
-from hpcai.common.xp import Array, bfloat16
+from hpcai.common.xp import accumulation_dtype, bfloat16
 from hpcai.errors import HpcaiError, StallError
-from hpcai.ops.gpu import collective_launches
+from hpcai.ops.gpu import collective_launches as kernels
+from hpcai.ops.gpu import libraries
 
 TYPES = {"int32": 2, "int64": 4, "float32": 7, "float64": 8, "bfloat16": 9}
 """The library's numbers of element types (ncclDataType_t)."""
@@ -40,10 +45,10 @@ OPERATIONS = {"sum": 0, "prod": 1, "max": 2, "min": 3, "mean": 4}
 
 MIN_START_S = 120.0
 
-BYTE = 0
-"""ncclInt8, in which messages and all-gathers are counted."""
-
-LIBRARY = "libnccl.so.2"
+FUNCTIONS = (
+    *("ncclAllReduce", "ncclReduceScatter", "ncclAllGather"),
+    *("ncclGroupStart", "ncclGroupEnd", "ncclSend", "ncclRecv"),
+)
 
 SITE_ROOTS = ("NCCL_HOME", "NCCL_ROOT", "NCCL_DIR", "EBROOTNCCL")
 """The variables by which sites' modules name their installation."""
@@ -58,116 +63,177 @@ START_ADVICE = (
     f"NCCL_DEBUG=INFO tells why. If each rank sees only its own GPU, {visible_gpus.SHOW_ALL_ADVICE}"
 )
 
-ALIGNMENT = 16
-"""Bytes. At other addresses NCCL copies element by element, and in an all-gather byte by byte."""
+BYTE = np.dtype(np.uint8)
 
-Message = tuple[Any, int]
-"""An array, and the rank at the other end."""
+
+class Message(NamedTuple):
+    """Bytes that this rank sends to a peer, or receives from it."""
+
+    buffer: Buffer
+    nbytes: int
+    peer: int
+    is_sent: bool
 
 
 class Carrier(Protocol):
-    """A communicator of NCCL. Its calls are queued on cupy's current stream."""
+    """Another library's communicator of NCCL. Its calls are queued on cupy's current stream."""
 
     def collective(self, kind: str, x: Any, op: str) -> None:
         """Run an all-reduce, a reduce-scatter or an all-gather in place, on equal chunks."""
 
-    def exchange(self, sends: Sequence[Message], receives: Sequence[Message]) -> None:
-        """Move these messages at the same time."""
-
-    def check(self) -> None:
-        """Raise HpcaiError if queued work has failed, as when a link is lost. For any thread."""
+    def exchange(self, sends: Sequence[Any], receives: Sequence[Any]) -> None:
+        """Move these messages at the same time. Each is an array, and the rank at the other end."""
 
 
 class Nccl:
-    """Collectives and messages of a transport's ranks, cut as NCCL is fast on them."""
+    """Appends collectives and messages of a transport's ranks, cut as NCCL is fast on them."""
 
-    def __init__(self, transport: Transport, xp: Any, carrier: Carrier | None = None):
-        """Collective. carrier: by default a communicator of hpcai's own.
-
-        Raises: GpuSetupError, on all ranks, if the library is absent or fails.
-        """
-        self._xp = xp
+    def __init__(self, transport: Transport, carrier: OwnCarrier | BorrowedCarrier):
         self._size = transport.size
         self._rank = transport.rank
-        self._carrier = carrier or OwnCarrier(transport, xp)
-        self.check = self._carrier.check
+        self.carrier = carrier
 
-    def run(self, kind: str, x: Any, op: str, may_round: bool) -> None:
-        """Queue a collective on a flat array, in place. The library decides in which order it sums.
+    def add_collective(
+        self, call: CallRecord, dtype: np.dtype, may_round: bool, actions: ActionList, x: Buffer
+    ) -> None:
+        """Append a collective in place. The library decides in which order it sums.
 
-        may_round: sum bf16 in bf16. Sums in f16 could overflow, so that always travels as f32.
+        Args:
+            dtype: as which the elements are folded.
+            may_round: sum bf16 in bf16. Sums in f16 could overflow, so that always travels as f32.
         """
-        self.check()
-        parts = self._size
-        longest = round_up(ceil_div(x.size, parts), ALIGNMENT // x.itemsize)
-        if kind == "allreduce":
-            parts = 1
-            longest = x.size
+        kind, op, n, itemsize = call.kind, call.op, call.x.size, call.x.itemsize
+        keeps_dtype = not op or (may_round and dtype == bfloat16 and op in ("sum", "mean"))
+        sent_dtype = dtype if keeps_dtype else accumulation_dtype(dtype)
+        growth = sent_dtype.itemsize // dtype.itemsize
+        parts = 1 if kind == "allreduce" else self._size
         # Addresses differ between ranks, so the count that NCCL gets must not depend on them.
-        if x.data.ptr % ALIGNMENT == 0 and x.size == parts * longest:
-            self._on_equal_chunks(kind, x, op, may_round)
+        longest = n if parts == 1 else round_up(ceil_div(n, parts), max(1, ALIGNMENT // itemsize))
+        sent_bytes = parts * longest * itemsize * growth
+        if not x.misalignment and sent_bytes == n * itemsize:
+            self._add_on_equal_chunks(actions, kind, x, sent_bytes, sent_dtype, op)
             return
-        padded = self._xp.empty(parts * longest, x.dtype)
-        bounds = x.size * np.arange(parts + 1) // parts
-        in_padded = longest * np.arange(parts)
-        spans = np.column_stack([in_padded, bounds[:-1], np.diff(bounds)]) * x.itemsize
-        own = spans[self._rank : self._rank + 1]
+        bounds = itemsize * (n * np.arange(parts + 1) // parts)
+        in_padded = sent_bytes // parts * np.arange(parts)
+        chunks = np.column_stack([in_padded, bounds[:-1], np.diff(bounds)])
+        own = chunks[self._rank : self._rank + 1]
 
-        def copy(out: Any, source: Any, table: Array) -> None:
-            operands = self._xp.asarray(table), out.data.ptr, source.data.ptr
-            collective_launches.copy_spans(*operands, longest * x.itemsize, "", x.dtype)
+        def copy(out: Buffer, source: Buffer, spans: Any, cast: str) -> None:
+            """Copy or cast spans, as `copy_spans` takes them; a single one by a faster kernel."""
+            cast = cast if growth > 1 else ""
+            (to, start, nbytes), *more = spans.tolist()
+            if cast and not more:
+                count = nbytes // (2 if cast == "widen" else 4)
+                actions.launch(
+                    kernels.cast(out.address + to, source.address + start, count, cast, dtype)
+                )
+                return
+            places = actions.table(spans), len(spans), out.address, source.address
+            actions.launch(kernels.copy_spans(*places, sent_bytes // parts, cast, dtype))
 
-        copy(padded, x, own if kind == "allgather" else spans)
-        self._on_equal_chunks(kind, padded, op, may_round)
-        copy(x, padded, (own if kind == "reduce_scatter" else spans).take([1, 0, 2], axis=1))
+        with actions.scratch(sent_bytes) as padded:
+            copy(padded, x, own if kind == "allgather" else chunks, "widen")
+            self._add_on_equal_chunks(actions, kind, padded, sent_bytes, sent_dtype, op)
+            results = own if kind == "reduce_scatter" else chunks
+            copy(x, padded, results.take([1, 0, 2], axis=1) * [1, 1, growth], "narrow")
 
-    def _on_equal_chunks(self, kind: str, x: Any, op: str, may_round: bool) -> None:
-        if kind == "allgather":
-            self._carrier.collective(kind, x.view(np.uint8), op)
-        elif kind == "alltoall":
-            rows = x.view(np.uint8).reshape(self._size, -1)
-            sent = rows.copy()
-            peers = [peer for peer in range(self._size) if peer != self._rank]
-            sends = [(sent[peer], peer) for peer in peers]
-            self._carrier.exchange(sends, [(rows[peer], peer) for peer in peers])
-        elif may_round and x.dtype == bfloat16 and op in ("sum", "mean"):
-            self._carrier.collective(kind, x, op)
+    def _add_on_equal_chunks(
+        self, actions: ActionList, kind: str, x: Buffer, nbytes: int, dtype: np.dtype, op: str
+    ) -> None:
+        row_bytes = nbytes // self._size
+        if kind == "alltoall":
+            with actions.scratch(nbytes) as sent:
+                actions.copy(sent.address, x.address, nbytes)
+                messages = [
+                    Message(rows.at(peer * row_bytes), row_bytes, peer, rows is sent)
+                    for rows in (x, sent)
+                    for peer in range(self._size)
+                    if peer != self._rank
+                ]
+                self.carrier.add_exchange(actions, messages)
+        elif kind == "allgather" or dtype == bfloat16:
+            self.carrier.add_collective(actions, kind, x, nbytes, dtype if op else BYTE, op)
+        elif op in ("max", "min") and dtype.kind == "f":
+            # NCCL leaves the result for NaN and signed zeros undefined.
+            actions.launch(kernels.order("to", x.address, nbytes, dtype, op))
+            self.carrier.add_collective(
+                actions, kind, x, nbytes, np.dtype(f"i{dtype.itemsize}"), op
+            )
+            actions.launch(kernels.order("from", x.address, nbytes, dtype, op))
         else:
-            fold = "sum" if op == "mean" else op
-            reduce = functools.partial(self._carrier.collective, kind, op=fold)
-            reductions.reduce_by(reduce, x, op, self._size)
+            # NCCL's own mean scales each term first, which rounds more often.
+            self.carrier.add_collective(actions, kind, x, nbytes, dtype, op.replace("mean", "sum"))
+            if op == "mean":
+                actions.launch(kernels.divide(x.address, nbytes, dtype, self._size))
 
-    def fence(self, ranks: Sequence[int], last_event: Any) -> Callable[[], None]:
-        """Return a function that queues a barrier of these ranks' GPUs, as one group of messages.
+    def add_fence(self, ranks: Sequence[int], actions: ActionList) -> None:
+        """Append a barrier of these ranks' GPUs, as messages whose bytes nobody reads."""
+        with actions.scratch(len(ranks) * ALIGNMENT) as rows:
+            row_of = {rank: rows.at(i * ALIGNMENT) for i, rank in enumerate(ranks)}
+            messages = [
+                Message(row_of[self._rank if is_sent else peer], ALIGNMENT, peer, is_sent)
+                for is_sent in (False, True)
+                for peer in ranks
+                if peer != self._rank
+            ]
+            self.carrier.add_exchange(actions, messages)
 
-        last_event: the caller records it after each call.
-        """
-        rows = self._xp.zeros((len(ranks), ALIGNMENT), np.uint8)
-        receives = [(rows[i], peer) for i, peer in enumerate(ranks) if peer != self._rank]
-        sends = [(rows[ranks.index(self._rank)], peer) for _, peer in receives]
-        streams.keep_after(self, last_event, rows)
-        return functools.partial(self._carrier.exchange, sends, receives)
+    def add_exchange(self, actions: ActionList, messages: Sequence[Message]) -> None:
+        """Append messages that move at the same time. Those that are not aligned go by a copy."""
+        with contextlib.ExitStack() as stack:
+            aligned = [
+                one._replace(buffer=stack.enter_context(actions.scratch(one.nbytes)))
+                if one.buffer.misalignment
+                else one
+                for one in messages
+            ]
+            copied = [pair for pair in zip(messages, aligned, strict=True) if pair[0] != pair[1]]
+            for one, copy in copied:
+                actions.copy(copy.buffer.address, one.buffer.address, one.nbytes * one.is_sent)
+            self.carrier.add_exchange(actions, aligned)
+            for one, copy in copied:
+                actions.copy(
+                    one.buffer.address, copy.buffer.address, one.nbytes * (not one.is_sent)
+                )
 
-    def exchange(self, messages: Iterable[Send | Receive], buffers: Sequence[Any]) -> None:
-        """Queue messages that move at the same time, from and to the buffers of a schedule."""
-        self.check()
-        sends: list[Message] = []
-        receives: list[Message] = []
-        received_apart = []
-        for message in messages:
-            span = message.span
-            x = self._xp.ndarray(span.nbytes, np.uint8, buffers[span.buffer].data + span.start)
-            is_aligned = x.data.ptr % ALIGNMENT == 0
-            if isinstance(message, Send):
-                sends.append((x if is_aligned else x.copy(), message.peer))
-            else:
-                buffer = x if is_aligned else self._xp.empty_like(x)
-                receives.append((buffer, message.peer))
-                if not is_aligned:
-                    received_apart.append((x, buffer))
-        self._carrier.exchange(sends, receives)
-        for x, buffer in received_apart:
-            x[...] = buffer
+
+class BorrowedCarrier:
+    """Calls another library's communicator from a list, with arrays at the replay's addresses."""
+
+    def __init__(self, carrier: Carrier, xp: Any):
+        self._carrier = carrier
+        self._xp = xp
+
+    def add_collective(
+        self, actions: ActionList, kind: str, x: Buffer, nbytes: int, dtype: np.dtype, op: str
+    ) -> None:
+        """As OwnCarrier.add_collective."""
+
+        def run(address: int) -> None:
+            self._carrier.collective(kind, self._bytes_at(address, nbytes).view(dtype), op)
+
+        actions.may_block = True
+        actions.callback(run, x.address)
+
+    def add_exchange(self, actions: ActionList, messages: Sequence[Message]) -> None:
+        """As OwnCarrier.add_exchange."""
+
+        def run(*addresses: int) -> None:
+            sends: list[Any] = []
+            receives: list[Any] = []
+            for one, address in zip(messages, addresses, strict=True):
+                (sends if one.is_sent else receives).append(
+                    (self._bytes_at(address, one.nbytes), one.peer)
+                )
+            self._carrier.exchange(sends, receives)
+
+        actions.may_block = True
+        actions.callback(run, *(one.buffer.address for one in messages))
+
+    def _bytes_at(self, address: int, nbytes: int) -> Any:
+        cuda = self._xp.cuda
+        unowned = cuda.UnownedMemory(address, nbytes, None, cuda.get_device_id())
+        return self._xp.ndarray(nbytes, BYTE, cuda.MemoryPointer(unowned, 0))
 
 
 _idle: dict[tuple[bytes, int, int, int], Any] = {}
@@ -176,15 +242,15 @@ _idle: dict[tuple[bytes, int, int, int], Any] = {}
 They are reused, and never destroyed: that waits for ranks which drop theirs later, or have failed.
 """
 
-_last_launches = weakref.WeakKeyDictionary[threading.Thread, dict[int, streams.LastUse]]()
-"""For each thread of the program and each GPU, its last call of any communicator.
+_last_launches = weakref.WeakKeyDictionary[threading.Thread, dict[int, Any]]()
+"""For each thread of the program and each GPU, the event after its last call of any communicator.
 
 GPUs that run the kernels of two communicators in different orders may wait for each other forever.
 """
 
 
 class OwnCarrier:
-    """A communicator that hpcai makes through cupy."""
+    """A communicator that hpcai makes through cupy. comm: cupy's object."""
 
     def __init__(self, transport: Transport, xp: Any):
         """Collective. Raises: GpuSetupError, on all ranks, if the library is absent or fails."""
@@ -199,10 +265,12 @@ class OwnCarrier:
         offered = {key[0] for key in list(_idle) if key[1:] == place}
         if common := transport.allreduce_object(offered, operator.and_):
             unique_id = min(common)
-            self._comm = _idle.pop((unique_id, *place))
+            self.comm = _idle.pop((unique_id, *place))
         else:
-            unique_id, self._comm = self._connect(transport)
-        weakref.finalize(self, _idle.__setitem__, (unique_id, *place), self._comm).atexit = False
+            unique_id, self.comm = self._connect(transport)
+        weakref.finalize(self, _idle.__setitem__, (unique_id, *place), self.comm).atexit = False
+        addresses = run_on_all(transport, lambda: libraries.addresses(libraries.nccl(), FUNCTIONS))
+        self._functions = dict(zip(FUNCTIONS, addresses, strict=True))
 
     def _connect(self, transport: Transport) -> tuple[bytes, Any]:
         """Return the ID of a new communicator, and the communicator. Collective."""
@@ -237,7 +305,7 @@ class OwnCarrier:
         stream = self._xp.cuda.Stream(non_blocking=True)
 
         def start() -> Any:
-            with stream, self._in_turn():
+            with stream, streams.in_turn(self._last_launch()):
                 x = self._xp.empty(1, np.int32)
                 how = TYPES["int32"], OPERATIONS["max"], stream.ptr
                 comm.allReduce(x.data.ptr, x.data.ptr, 1, *how)
@@ -257,48 +325,55 @@ class OwnCarrier:
             raise
 
     def check(self) -> None:
-        """As Carrier.check."""
+        """Raise HpcaiError if queued work has failed, as when a link is lost. For any thread."""
         try:
-            self._comm.check_async_error()
+            self.comm.check_async_error()
         except self._library.NcclError as error:
             raise HpcaiError(
                 f"NCCL failed on rank {self._job_rank}: {error}; NCCL_DEBUG=WARN tells why"
             ) from None
 
-    def _in_turn(self) -> streams.LastUse:
-        """Return a context whose call the GPU runs after the thread's earlier calls of NCCL."""
+    def _last_launch(self) -> Any:
+        """Return the event after this thread's latest call of NCCL on this GPU."""
         by_gpu = _last_launches.setdefault(background.acting_for(threading.current_thread()), {})
         if self._gpu not in by_gpu:
-            by_gpu[self._gpu] = streams.LastUse()
+            by_gpu[self._gpu] = self._xp.cuda.Event(disable_timing=True)
         return by_gpu[self._gpu]
 
-    def collective(self, kind: str, x: Any, op: str) -> None:
-        """As Carrier.collective."""
-        stream = self._xp.cuda.get_current_stream().ptr
-        whole = x.data.ptr
-        chunk = whole + x.nbytes // self._size * self._rank
-        count = x.size // self._size
-        with self._in_turn():
-            if kind == "allgather":
-                self._comm.allGather(chunk, whole, count, BYTE, stream)
-                return
-            how = TYPES[x.dtype.name], OPERATIONS[op], stream
-            if kind == "allreduce":
-                self._comm.allReduce(whole, whole, x.size, *how)
-            else:
-                self._comm.reduceScatter(whole, chunk, count, *how)
+    def add_collective(
+        self, actions: ActionList, kind: str, x: Buffer, nbytes: int, dtype: np.dtype, op: str
+    ) -> None:
+        """Append an all-reduce, a reduce-scatter or an all-gather in place, on equal chunks."""
+        chunk_bytes = nbytes if kind == "allreduce" else nbytes // self._size
+        chunk = x.address + (0 if kind == "allreduce" else chunk_bytes * self._rank)
+        if kind == "allgather":
+            function = self._functions["ncclAllGather"]
+            actions.add("NCCL_ALLGATHER", function, self.comm.comm, chunk, x.address, chunk_bytes)
+        else:
+            function = self._functions[
+                "ncclAllReduce" if kind == "allreduce" else "ncclReduceScatter"
+            ]
+            how = chunk_bytes // dtype.itemsize, TYPES[dtype.name], OPERATIONS[op]
+            actions.add("NCCL_REDUCE", function, self.comm.comm, x.address, chunk, *how)
+        self._take_turn(actions)
 
-    def exchange(self, sends: Sequence[Message], receives: Sequence[Message]) -> None:
-        """As Carrier.exchange."""
-        stream = self._xp.cuda.get_current_stream().ptr
-        with self._in_turn():
-            self._library.groupStart()
-            try:
-                for queue, messages in ((self._comm.recv, receives), (self._comm.send, sends)):
-                    for x, peer in messages:
-                        queue(x.data.ptr, x.nbytes, BYTE, peer, stream)
-            finally:
-                self._library.groupEnd()
+    def add_exchange(self, actions: ActionList, messages: Sequence[Message]) -> None:
+        """Append messages that move at the same time, as one kernel."""
+        functions = self._functions
+        operands = [functions["ncclGroupStart"], functions["ncclGroupEnd"], self.comm.comm]
+        for buffer, nbytes, peer, is_sent in messages:
+            operands += (
+                functions["ncclSend" if is_sent else "ncclRecv"],
+                buffer.address,
+                nbytes,
+                peer,
+            )
+        actions.add("NCCL_GROUP", *operands)
+        self._take_turn(actions)
+
+    def _take_turn(self, actions: ActionList) -> None:
+        actions.may_block = True
+        actions.turns.add(self._last_launch())
 
 
 def network_warning() -> str:
@@ -318,14 +393,14 @@ def _is_loaded(prefix: str) -> bool:
 @functools.cache
 def load_site_library() -> None:
     """Load the NCCL of the site's module, which fits its network. cupy would prefer PyPI's."""
-    if _is_loaded(LIBRARY):
+    if _is_loaded(libraries.NCCL):
         return
     roots = filter(None, map(os.environ.get, SITE_ROOTS))
     folders = [f"{root}/{name}" for root in roots for name in ("lib", "lib64")]
     folders += os.environ.get("LD_LIBRARY_PATH", "").split(":")
     for folder in filter(os.path.isabs, folders):
         with contextlib.suppress(OSError):
-            library = ctypes.CDLL(f"{folder}/{LIBRARY}")
+            library = ctypes.CDLL(f"{folder}/{libraries.NCCL}")
             if hasattr(library, "ncclCommSplit"):  # the newest function that cupy needs
                 return
             _ctypes.dlclose(library._handle)

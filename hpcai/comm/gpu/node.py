@@ -13,14 +13,14 @@ event and waiting for it, since a stream waits only for what has been recorded a
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from hpcai.comm.algorithms import schedule
 from hpcai.comm.algorithms.schedule import Span
-from hpcai.comm.gpu import direct, memory, peers
-from hpcai.comm.gpu.direct import NodeCall, PeerArrays
+from hpcai.comm.gpu import direct, peers
+from hpcai.comm.gpu.actions import STREAM, ActionList, Buffer
+from hpcai.comm.gpu.direct import NodeCall
 
 ELEMENTWISE = ("allreduce", "broadcast")
 """Collectives that treat all elements alike, so that any slice is a piece."""
@@ -48,170 +48,118 @@ class SegmentPiece(NamedTuple):
     results: Sequence[ByteRange]
 
 
-class NodeGpus:
-    """One rank's part in the collectives of its node.
+class NodeGpus(NamedTuple):
+    """Appends one rank's part in the collectives of its node to a list of actions.
 
-    lie_alike: with a fence, whether the present call's arrays have the same locations on all ranks.
+    Attributes:
+        copy_stream: fills and empties the segments beside the kernels.
+        fence: appends a barrier of the node's GPUs, which replaces events and meetings; or None.
     """
 
-    def __init__(
-        self,
-        node_peers: peers.Peers,
-        meet: Callable[[str], None],
-        fence: Callable[[], None] | None = None,
-    ):
-        """Prepare the collectives.
+    peers: peers.Peers
+    copy_stream: int
+    fence: Callable[[ActionList], None] | None = None
 
-        Args:
-            meet: meet(activity) waits for the hosts of the node's ranks.
-            fence: queues a barrier of their GPUs, which replaces events and meetings.
-        """
-        self.lie_alike = False
-        self._fence = fence
-        self.peers = node_peers
-        self._meet = meet
-        self._rank = node_peers.transport.rank
-        # Non-blocking, so that its copies do not wait for the kernels of the default stream.
-        self._copy_stream = node_peers.xp.cuda.Stream(non_blocking=True)
+    def with_fence(self, fence: Callable[[ActionList], None]) -> NodeGpus:
+        """Return the same node, whose hosts do not meet."""
+        return self._replace(fence=fence)
 
-    def run(
+    def add(
         self,
-        base: int,
+        actions: ActionList,
+        buffer: Buffer,
         spans: Sequence[Span],
-        itemsize: int,
         call: NodeCall,
         shares_fence: bool = False,
     ) -> None:
-        """Run a schedule's collective on each of these spans of the buffer at address `base`.
+        """Append a collective on each of these spans of a buffer.
 
         shares_fence: whether the fence of the same step on another array serves this one too.
         """
-        if self._fence is not None:
-            self._run_fenced(base, spans, itemsize, call, shares_fence)
+        parts = [(buffer.at(span.start), span.nbytes // call.itemsize) for span in spans]
+        if buffer.bases is None:
+            for x, n in parts:
+                self._through_segments(actions, x.address, n, call)
             return
-        # Only a rank itself knows whether its array is symmetric, and all must choose the same way.
-        first = spans[0].start
-        self.peers.publish(base + first)
-        self._meet(call.kind)
-        if location := self.peers.common_location():
-            block, offset = location
-            parts = [(offset + span.start - first, span.nbytes // itemsize) for span in spans]
-            self.in_place(block, parts, itemsize, call)
-            return
-        self._meet(call.kind)  # all have read the locations, even if the spans are empty
-        for span in spans:
-            self.through_segments(base + span.start, span.nbytes // itemsize, itemsize, call)
-
-    def _run_fenced(
-        self, base: int, spans: Sequence[Span], itemsize: int, call: NodeCall, shares_fence: bool
-    ) -> None:
-        """As `run`, for the steps of a wire format.
-
-        The ranks have published their locations before they compared the call (`lie_alike`), so the
-        hosts need not meet here.
-        """
-        # A kernel finds the other ranks' arrays at this rank's location, so all must lie alike.
-        location = self.peers.own_location(base) if self.lie_alike else None
-        if location is None:
-            for span in spans:
-                self.through_segments(base + span.start, span.nbytes // itemsize, itemsize, call)
-            return
-        block, offset = location
-        parts = [(offset + span.start, span.nbytes // itemsize) for span in spans]
-        # From a reduce-scatter to its all-gather, only a chunk's owner touches it on any GPU.
-        if call.kind != "allgather" and not shares_fence:
-            self._barrier(self.peers.ready, call.kind)
-        self._launch(block, parts, itemsize, call)
-        if call.kind != "reduce_scatter" and not shares_fence:
-            self._barrier(self.peers.finished, call.kind)
-
-    def in_place(
-        self, block: peers.GpuBlock, parts: Sequence[tuple[int, int]], itemsize: int, call: NodeCall
-    ) -> None:
-        """Run a collective on each part of a block, given by its offset and its elements.
-
-        All ranks have recorded `ready`, and the hosts have met since.
-        """
-        self.peers.ready.wait_on_stream()
-        self._launch(block, parts, itemsize, call)
+        # From a reduce-scatter to its all-gather, only a chunk's owner touches it on any GPU, so
+        # fences may be left out. Events may not: a meeting must lie between a wait for one and its
+        # next record, and each of the two barriers is that meeting for the other.
+        if not self.fence or (call.kind != "allgather" and not shares_fence):
+            self._barrier(actions, self.peers.ready)
+        for x, n in parts:
+            self._launch(actions, x, n, call)
         # Other GPUs write this rank's array too, so later work must wait for their kernels.
-        self._barrier(self.peers.finished, call.kind)
+        if not self.fence or (call.kind != "reduce_scatter" and not shares_fence):
+            self._barrier(actions, self.peers.finished)
 
-    def _launch(
-        self, block: peers.GpuBlock, parts: Sequence[tuple[int, int]], itemsize: int, call: NodeCall
-    ) -> None:
-        """Queue a kernel for each part. The caller's barriers serve all parts at once."""
-        for offset, n in parts:
-            arrays = PeerArrays(block.bases, offset, n, itemsize, self._rank)
-            direct.COLLECTIVES[call.kind](arrays, call)
+    def _launch(self, actions: ActionList, x: Buffer, n: int, call: NodeCall) -> None:
+        transport = self.peers.transport
+        actions.launch(direct.launch_of(call, x, n, transport.rank, transport.size))
 
-    def _barrier(self, events: peers.RankEvents, activity: str) -> None:
-        """Make the current stream wait for the work that all ranks have queued so far."""
-        events.record()  # also with a fence, since `finished` tells when memory may be freed
-        if self._fence is not None:
-            self._fence()
-        else:
-            self._meet(activity)
-            events.wait_on_stream()
+    def _barrier(self, actions: ActionList, events: peers.RankEvents) -> None:
+        """Make the call's stream wait for the work that all ranks have queued so far."""
+        if self.fence:
+            self.fence(actions)
+            return
+        actions.record(events.own.ptr)
+        actions.add("MEET")
+        for event in events.others:
+            actions.wait_on_stream(event)
 
-    def through_segments(self, address: int, n: int, itemsize: int, call: NodeCall) -> None:
-        """Run a collective on n elements at any address. The ranks must have segments.
+    def _through_segments(self, actions: ActionList, address: int, n: int, call: NodeCall) -> None:
+        """Append a collective on n elements at any address. The ranks must have segments.
 
         While a piece is worked on in one half of the segments, another stream empties and fills the
         other half.
         """
         segments = self.peers.segments()
         assert segments is not None
-        xp = self.peers.xp
-        current = xp.cuda.get_current_stream()
+        rank = self.peers.transport.rank
         half_bytes = peers.SEGMENT_BYTES // 2
-        halves = [segments.addresses[self._rank] + offset for offset in (0, half_bytes)]
-        pieces = _pieces(call, self._rank, n, itemsize, half_bytes)
+        segment = Buffer(segments.addresses[rank], bases=segments.table)
+        halves = segment, segment.at(half_bytes)
+        pieces = _pieces(call, rank, n, half_bytes)
 
-        def copy_around(index: int, stream: Any) -> None:
+        def copy_around(index: int, stream: int) -> None:
             """Copy out the piece before this one, and copy in the next."""
             # Both pieces use the same half, so the results must leave before the inputs arrive.
-            half = halves[(index + 1) % 2]
+            half = halves[(index + 1) % 2].address
             for in_array, in_segment, nbytes in pieces[index - 1].results if index > 0 else ():
-                memory.copy(xp, address + in_array, half + in_segment, nbytes, stream)
+                actions.copy(address + in_array, half + in_segment, nbytes, stream)
             if index + 1 < len(pieces):
                 for in_array, in_segment, nbytes in pieces[index + 1].inputs:
-                    memory.copy(xp, half + in_segment, address + in_array, nbytes, stream)
+                    actions.copy(half + in_segment, address + in_array, nbytes, stream)
 
+        # A single piece has nothing to overlap, and saves the events of a second stream.
+        overlaps = len(pieces) > 1
+        event = actions.event() if overlaps else 0
         # Only copies in the first piece. It stays on this stream, since no kernel could overlap it.
-        copy_around(-1, current)
+        copy_around(-1, STREAM)
         for index, piece in enumerate(pieces):
-            # A single piece has nothing to overlap, and saves the events of a second stream.
-            if len(pieces) > 1:
+            if overlaps:
                 # The other half is free only once the previous piece's kernels have finished.
-                self._copy_stream.wait_event(current.record())
-                copy_around(index, self._copy_stream)
-            try:
-                self._barrier(self.peers.ready, call.kind)
-                self._launch(segments, [(index % 2 * half_bytes, piece.n)], itemsize, call)
-                self._barrier(self.peers.finished, call.kind)
-            finally:
-                # Also after an error: later work on this stream must not overtake the copies.
-                if len(pieces) > 1:
-                    current.wait_event(self._copy_stream.record())
-        copy_around(len(pieces), current)
+                actions.record(event)
+                actions.wait_on_stream(event, self.copy_stream)
+                copy_around(index, self.copy_stream)
+            self._barrier(actions, self.peers.ready)
+            self._launch(actions, halves[index % 2], piece.n, call)
+            self._barrier(actions, self.peers.finished)
+            if overlaps:
+                actions.record(event, self.copy_stream)
+                actions.wait_on_stream(event)
+        copy_around(len(pieces), STREAM)
 
 
-@functools.lru_cache(maxsize=1024)
-def _pieces(
-    call: NodeCall, rank: int, n: int, itemsize: int, segment_bytes: int
-) -> list[SegmentPiece]:
+def _pieces(call: NodeCall, rank: int, n: int, segment_bytes: int) -> list[SegmentPiece]:
     """Cut a collective into pieces.
 
     A rank copies in only what others read, and out only what it gets.
-
-    The result is cached, since training repeats the same calls in every step.
     """
     pieces = []
     # Otherwise a piece needs a slice of every owner's chunk, so that it is a collective of its own.
     parts = 1 if call.kind in ELEMENTWISE else len(call.owners)
-    for slices in schedule.pieces(n, parts, segment_bytes // itemsize):
-        chunks = _byte_ranges(slices, itemsize)
+    for slices in schedule.pieces(n, parts, segment_bytes // call.itemsize):
+        chunks = _byte_ranges(slices, call.itemsize)
         inputs = _coalesce(chunks)
         results = inputs
         # Not strict: an ELEMENTWISE call has one slice for all owners, and does not use `local`.

@@ -19,21 +19,18 @@ import numpy as np
 
 from hpcai.comm.base import votes
 from hpcai.comm.base.protocols import ALIGNMENT, Transport
-from hpcai.comm.checking import checks
 from hpcai.comm.gpu import memory
 from hpcai.comm.transport.shared_memory.pool import BlockPool
 from hpcai.comm.watchdog import streams
 from hpcai.common.xp import Array, constant
 from hpcai.errors import IntegrityError, RankFailed, RankMismatch
+from hpcai.ops import native
 from hpcai.ops.gpu.device import enable_peer_access
 
 T = TypeVar("T")
 
 SEGMENT_BYTES = 32 << 20
 """The size of each rank's segment, through which arrays pass that are not symmetric."""
-
-OFFSET_BITS = 40
-"""A location is a block's number and an offset of this many bits; 0 means not symmetric."""
 
 PROOF_S = 10.0
 """The timeout of the first events between ranks, for which a driver may have to start."""
@@ -92,20 +89,24 @@ class GpuBlock(NamedTuple):
 
     addresses: Sequence[int]
     stride: int
-    bases: Array
+    bases: Any
+
+    @property
+    def table(self) -> int:
+        """The address of `bases`."""
+        return int(self.bases.data.ptr)
 
 
 class RankEvents:
     """One event per rank, by which streams wait for all ranks.
 
-    Each rank calls `record`, the hosts meet, and each calls `wait_on_stream`. A new record replaces
-    the previous one. So the hosts must also meet between a `wait_on_stream` and the next `record`.
+    Each rank records its `own`, the hosts meet, and each stream waits for the `others`. A new
+    record replaces the previous one. So the hosts must also meet between that wait and the next.
     """
 
     def __init__(self, transport: Transport, xp: Any, one_process: bool):
         cuda = xp.cuda.runtime
         self._cuda = cuda
-        self._xp = xp
         self.own = run_on_all(
             transport, lambda: xp.cuda.Event(disable_timing=True, interprocess=not one_process)
         )
@@ -121,10 +122,6 @@ class RankEvents:
             handles = of_other_ranks(handle)
             self.others = run_on_all(transport, lambda: list(map(cuda.ipcOpenEventHandle, handles)))
 
-    def record(self) -> None:
-        """Record this rank's event behind the work on the current stream."""
-        self.own.record()
-
     def wait_on_host(self, transport: Transport) -> None:
         """Wait on the host for the other ranks' events. Raises: StallError after PROOF_S."""
         for event in self.others:
@@ -132,21 +129,17 @@ class RankEvents:
                 _Query(self._cuda, event), transport, "a proof of events between ranks", PROOF_S
             )
 
-    def wait_on_stream(self) -> None:
-        """Make the current stream wait for the other ranks' events."""
-        stream = self._xp.cuda.get_current_stream().ptr
-        for event in self.others:
-            self._cuda.streamWaitEvent(stream, event)
-
 
 class Peers:
     """The GPUs' memory of the ranks of one node."""
 
-    def __init__(self, transport: Transport, xp: Any, board: Array):
+    def __init__(self, transport: Transport, xp: Any, board: Array, last_event: Any):
         """Set up events between the ranks. Collective.
 
-        board: shared host memory with a column per rank. Row 0 has the location of its array, and
-        row 1 whether it has unmapped its peers' memory. Rows 2 and 3 are for `publish_bucket`.
+        Args:
+            board: shared host memory with a column per rank. Row 0 tells whether a rank has
+                unmapped its peers' memory. Rows 1 and 2 are the `locator`'s.
+            last_event: follows all work of this rank's calls, and its waits for the others' events.
         """
         self.transport = transport
         self.xp = xp
@@ -155,9 +148,10 @@ class Peers:
         if self.one_process:  # between processes, opening an IPC handle enables peer access
             devices = transport.exchange(run_on_all(transport, xp.cuda.get_device_id))
             run_on_all(transport, partial(self._enable_access, devices))
-        self._locations = board[0]
-        self._board = board
-        self._bucket_rows = [board[2], board[3]]
+        self._last_event = last_event
+        self.locator = native.kernels().Locator(
+            board[1].ctypes.data, transport.rank, transport.size
+        )
         self.ready = RankEvents(transport, xp, self.one_process)
         self.finished = RankEvents(transport, xp, self.one_process)
         self.pool = BlockPool(transport, self._allocate, self._give_back)
@@ -166,7 +160,7 @@ class Peers:
         self._segments: GpuBlock | None = None
         self._asked_segments = False
         events = [] if self.one_process else [*self.ready.others, *self.finished.others]
-        kept = self.pool.blocks, self.ready.own
+        kept = self.pool.blocks, self.ready.own, self.finished.own
         leave = partial(
             _release,
             self.cuda,
@@ -175,7 +169,7 @@ class Peers:
             events,
             self._mapped,
             self._allocated,
-            self.finished.own,
+            last_event,
             kept,
         )
         weakref.finalize(self, streams.defer_cleanup, leave).atexit = False
@@ -192,13 +186,27 @@ class Peers:
                     f"GPU {devices[self.transport.rank]} has no peer access to GPU {peer}"
                 )
 
+    def take(self, nbytes: int) -> tuple[int, GpuBlock] | None:
+        """As `BlockPool.take`. Collective."""
+        earlier = self.pool.allocations
+        allocation = self.pool.take(nbytes)
+        if allocation is not None and allocation[0] <= earlier:
+            # Any stream may still work on the array that the block was. A new allocation, which
+            # this saves, may wait for the GPU too.
+            self.xp.cuda.Device().synchronize()
+        self.locator.blocks = [
+            (block.addresses[self.transport.rank], block.stride, number, block.table)
+            for number, block in self.pool.blocks.items()
+        ]
+        return allocation
+
     def segments(self) -> GpuBlock | None:
         """Return the block of all ranks' segments. Collective.
 
         Returns: None if the GPUs lack memory, with the reason in `refusal`.
         """
         if not self._asked_segments:
-            allocation = self.pool.take(SEGMENT_BYTES)
+            allocation = self.take(SEGMENT_BYTES)
             if allocation is not None:
                 _, self._segments = allocation
             self._asked_segments = True
@@ -209,7 +217,7 @@ class Peers:
 
         Raises: GpuSetupError.
         """
-        allocation = self.pool.take(1)
+        allocation = self.take(1)
         if allocation is None:
             raise GpuSetupError(self.refusal)
         number, block = allocation
@@ -223,15 +231,15 @@ class Peers:
         def write(events: RankEvents) -> None:
             stream = self.xp.cuda.get_current_stream()
             self.cuda.memsetAsync(block.addresses[this_rank], marker(this_rank), 1, stream.ptr)
-            events.record()
+            events.own.record()
 
         def read(events: RankEvents) -> None:
             events.wait_on_host(self.transport)
-            events.wait_on_stream()
-            for rank, address in enumerate(block.addresses):
-                memory.copy(self.xp, seen.ctypes.data + rank, address, 1)
-            self.xp.cuda.get_current_stream().synchronize()
-            if seen.tolist() != [marker(rank) for rank in range(self.transport.size)]:
+            others = [rank for rank in range(self.transport.size) if rank != this_rank]
+            for rank in others:
+                to = seen.ctypes.data + rank
+                self.cuda.memcpy(to, block.addresses[rank], 1, self.cuda.memcpyDefault)
+            if any(seen[rank] != marker(rank) for rank in others):
                 raise RuntimeError("what other ranks wrote does not arrive in mapped memory")
 
         for events in (self.ready, self.finished):
@@ -241,58 +249,17 @@ class Peers:
 
     def empty(self, shape: tuple[int, ...], dtype: Any) -> Array | None:
         """Return a symmetric GPU array, or None if memory has run out. Collective."""
-        allocation = self.pool.take(math.prod(shape) * np.dtype(dtype).itemsize)
+        nbytes = math.prod(shape) * np.dtype(dtype).itemsize
+        allocation = self.take(nbytes)
         if allocation is None:
             return None
         number, block = allocation
         owner = _GpuArrayOwner(self)
         self.pool.drop_with(owner, number)
-        return self.view(block.addresses[self.transport.rank], shape, dtype, owner)
-
-    def view(self, address: int, shape: tuple[int, ...], dtype: Any, owner: object = None) -> Array:
-        """Return an array at an address in any rank's memory."""
-        nbytes = math.prod(shape) * np.dtype(dtype).itemsize
-        unowned = self.xp.cuda.UnownedMemory(address, nbytes, owner, self.xp.cuda.get_device_id())
-        return self.xp.ndarray(shape, dtype, self.xp.cuda.MemoryPointer(unowned, 0))
-
-    def publish(self, address: int) -> None:
-        """Before the hosts meet, publish the location of this rank's array, and record `ready`."""
-        self._locations[self.transport.rank] = self._locate(address)
-        self.ready.record()
-
-    def common_location(self) -> tuple[GpuBlock, int] | None:
-        """After the hosts have met, return the block and offset of the arrays, if all are equal."""
-        location, *others = self._locations.tolist()
-        return self._block_at(location) if all(other == location for other in others) else None
-
-    def publish_bucket(self, addresses: Sequence[int]) -> None:
-        """Before the hosts compare their calls, publish the locations of a bucket's arrays."""
-        digest = checks.digest(tuple(map(self._locate, addresses)))
-        self._bucket_rows[0].view(np.uint64)[self.transport.rank] = digest
-
-    def buckets_lie_alike(self) -> bool:
-        """Return whether all ranks have published the same. Call it once, if their calls agree."""
-        digests = set(self._bucket_rows[0].tolist())
-        # No meeting follows, so a rank may publish its next bucket before all have read this row.
-        self._bucket_rows.reverse()
-        return len(digests) == 1
-
-    def own_location(self, address: int) -> tuple[GpuBlock, int] | None:
-        """Return the block and offset of one of this rank's addresses, if it is symmetric."""
-        return self._block_at(self._locate(address))
-
-    def _block_at(self, location: int) -> tuple[GpuBlock, int] | None:
-        if location == 0:
-            return None
-        return self.pool.blocks[location >> OFFSET_BITS], location % (1 << OFFSET_BITS)
-
-    def _locate(self, address: int) -> int:
-        """Return the location (see OFFSET_BITS) of an address; 0 if it is in no symmetric block."""
-        for number, block in self.pool.blocks.items():
-            offset = address - block.addresses[self.transport.rank]
-            if 0 <= offset < block.stride:
-                return number << OFFSET_BITS | offset
-        return 0
+        cuda = self.xp.cuda
+        start = block.addresses[self.transport.rank]
+        unowned = cuda.UnownedMemory(start, nbytes, owner, cuda.get_device_id())
+        return self.xp.ndarray(shape, dtype, cuda.MemoryPointer(unowned, 0))
 
     def _allocate(self, number: int, stride: int) -> GpuBlock | None:
         """Allocate this rank's part of a block, and map the others'. Collective."""
@@ -332,7 +299,7 @@ class Peers:
     def _give_back(self, numbers: Sequence[int]) -> None:
         """Unmap and free the blocks with these numbers. Collective."""
         # The last collective may still use these blocks.
-        streams.synchronize(self.finished.own, self.transport, "its last collective")
+        streams.synchronize(self._last_event, self.transport, "its last collective")
         addresses = [
             address for number in numbers for address in self.pool.blocks[number].addresses
         ]
@@ -366,7 +333,7 @@ def _release(
     events: list[int],
     mapped: set[int],
     allocated: set[int],
-    finished: Any,
+    last_event: Any,
     kept: object,
 ) -> bool:
     """Unmap the peers' memory of a collected communicator, and free its own.
@@ -374,17 +341,18 @@ def _release(
     Return False while any rank may still use it.
 
     Args:
-        finished: the event after this rank's last kernel on the peers' memory.
-        kept: lives until then, as `finished` does. Kernels read the blocks' tables, and a wait for
-            a destroyed event is undefined.
+        last_event: follows this rank's last kernel on the peers' memory, and its last wait for
+            their events.
+        kept: lives until then. Kernels read the blocks' tables, and a wait for a destroyed event is
+            undefined.
     """
-    if not finished.done:
+    if not last_event.done:
         return False
     while events:
         cuda.eventDestroy(events.pop())
     while mapped:
         cuda.ipcCloseMemHandle(mapped.pop())
-    has_unmapped = board[1]  # a flag for each rank
+    has_unmapped = board[0]  # a flag for each rank
     has_unmapped[rank] = 1
     if not has_unmapped.all():
         return False
@@ -393,18 +361,17 @@ def _release(
     return True
 
 
-def attach(transport: Transport, xp: Any) -> tuple[Peers | None, str]:
-    """Set up peer access among this transport's ranks. Collective.
+def attach(transport: Transport, xp: Any, last_event: Any) -> tuple[Peers | None, str]:
+    """Set up peer access among this transport's ranks. Collective. last_event: as for `Peers`.
 
     Returns: the Peers and "", or None and the reason why there is no peer access.
     """
-    streams.run_cleanups()
     shared = transport.shared(ALIGNMENT)
     if shared is None:
         return None, "the hosts share no memory"
-    board = shared.view(np.int64)[: 4 * transport.size].reshape(4, transport.size)
+    board = shared.view(np.int64)[: 3 * transport.size].reshape(3, transport.size)
     try:
-        peers = Peers(transport, xp, board)
+        peers = Peers(transport, xp, board, last_event)
         peers.prove()
     except GpuSetupError as error:
         return None, str(error)

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm.base.protocols import Transport
-from hpcai.comm.gpu import memory as gpu_memory
+from hpcai.comm.gpu.actions import ActionList
 from hpcai.comm.watchdog import streams
 from hpcai.common.xp import Array
 from hpcai.ops.gpu.memory import address
@@ -20,8 +20,8 @@ from hpcai.ops.gpu.memory import address
 HALF_BYTES = 8 << 20
 """The bytes of a piece. The buffer has two halves: for the piece in flight, and for the next."""
 
-UPLOADS = 32
-"""The maximum number of messages on their way from pinned memory to the GPU."""
+ARENAS = 4
+"""A host waits if its GPU has yet to upload the messages of this many calls."""
 
 
 def empty(xp: Any, nbytes: int) -> Array:
@@ -33,53 +33,40 @@ def empty(xp: Any, nbytes: int) -> Array:
 
 
 class Staging:
-    """Pinned copies of a schedule's messages, for a transport that takes no GPU addresses.
+    """Pinned memory for the messages of a call, if the transport takes no GPU addresses.
 
-    Uploads are queued on the current stream. Downloads have a stream of their own, so that both
-    directions run at once.
+    A call's last uploads are pending when it returns. So calls take turns with a few *arenas*.
+
+    Attributes:
+        arenas: each with its address and the event after its last upload, oldest first.
+        current: the arena of the latest call.
     """
 
     def __init__(self, transport: Transport, xp: Any):
         self._transport = transport
         self._xp = xp
-        self._download_stream = xp.cuda.Stream(non_blocking=True)
-        self._downloaded = xp.cuda.Event(disable_timing=True)
-        self._receive_buffers: dict[int, Array] = {}
-        self._uploads: deque[tuple[Any, Array]] = deque()
-        self._events = deque(xp.cuda.Event(disable_timing=True) for _ in range(UPLOADS))
-        for event in self._events:
-            streams.keep_after(self, event, self._uploads)
+        self._gpu = xp.cuda.Device()
+        self.arenas: deque[tuple[Array, int, Any]] = deque()
+        self.current = np.empty(0, np.uint8)
 
-    def download(
-        self, sources: Sequence[tuple[int, int]], after: Any, activity: str
-    ) -> list[Array]:
-        """Return copies of GPU memory, by its addresses and bytes. after: an event, or None."""
-        if after is not None:
-            self._download_stream.wait_event(after)
-        copies = []
-        for source, nbytes in sources:
-            copies.append(empty(self._xp, nbytes))
-            gpu_memory.copy(self._xp, address(copies[-1]), source, nbytes, self._download_stream)
-        self._downloaded.record(self._download_stream)
-        streams.synchronize(self._downloaded, self._transport, activity)
-        return copies
-
-    def receive_buffer(self, slot: int, nbytes: int) -> Array:
-        """Return the memory in which this slot receives."""
-        self._receive_buffers[slot] = empty(self._xp, nbytes)
-        return self._receive_buffers[slot]
-
-    def upload(self, slot: int, to: int, activity: str) -> None:
-        """Queue the copy of what this slot has received."""
-        if len(self._uploads) == UPLOADS:
-            streams.synchronize(self._uploads[0][0], self._transport, activity)
-        while self._uploads and streams.is_done(self._uploads[0][0]):
-            self._uploads.popleft()  # its memory returns to the pool
-        received = self._receive_buffers.pop(slot)
-        self._events.rotate()
-        self._uploads.append((self._events[0], received))
-        gpu_memory.copy(self._xp, to, address(received), received.nbytes)
-        self._events[0].record()
+    def take(self, nbytes: int, activity: str) -> tuple[int, int]:
+        """Return the address of idle memory, and the event to record after the call's uploads."""
+        if self.arenas and self.arenas[0][2].done:
+            arena, start, uploaded = self.arenas.popleft()
+        elif len(self.arenas) == ARENAS:
+            streams.synchronize(self.arenas[0][2], self._transport, activity)
+            arena, start, uploaded = self.arenas.popleft()
+        else:
+            with self._gpu:
+                uploaded = self._xp.cuda.Event(disable_timing=True)
+            arena, start = self.current[:0], 0
+        if arena.size < nbytes:
+            with self._gpu:  # else a thread on another GPU would make a context there
+                arena = empty(self._xp, nbytes)
+            start = arena.ctypes.data
+        self.arenas.append((arena, start, uploaded))
+        self.current = arena
+        return start, uploaded.ptr
 
 
 class Pinned:
@@ -97,68 +84,56 @@ class Pinned:
 
 
 class BounceBuffer:
-    """Two halves of host memory, and a stream for each direction."""
+    """Two halves of host memory, in which the hosts work on a GPU array."""
 
-    def __init__(self, transport: Transport, xp: Any, halves: Sequence[Array]):
-        """halves: arrays of HALF_BYTES bytes, which are pinned here."""
-        self._transport = transport
-        self._xp = xp
+    def __init__(self, xp: Any, halves: Sequence[Array], side_streams: Sequence[Any]):
+        """Pin the halves, of HALF_BYTES bytes. side_streams: one for each direction."""
         self._halves = halves
-        self._download_stream = xp.cuda.Stream(non_blocking=True)
-        self._upload_stream = xp.cuda.Stream(non_blocking=True)
-        self._downloaded = [xp.cuda.Event(disable_timing=True) for _ in halves]
-        self._uploaded = [xp.cuda.Event(disable_timing=True) for _ in halves]
+        self._download_stream, self._upload_stream = (stream.ptr for stream in side_streams)
         self._pinned = [Pinned(xp.cuda.runtime, half) for half in halves]
 
-    def process(
+    def add(
         self,
-        flat: Array,
+        actions: ActionList,
+        start: int,
+        dtype: np.dtype,
         pieces: Sequence[Sequence[slice]],
-        work: Callable[[Array], object],
-        activity: str,
+        work_on: Callable[[Array], Callable[[], int | None]],
     ) -> None:
-        """Replace each piece of `flat` by the result of `work` on its host copy, in place.
+        """Append actions that replace each piece of the array at `start`, in place.
 
-        The current stream waits for the copies.
+        work_on(host_copy): returns the function that changes a piece's copy.
         """
-        current = self._xp.cuda.get_current_stream()
-        self._download_stream.wait_event(current.record())
-        self._download(flat, pieces[0], 0)
-        for i, piece in enumerate(pieces):
-            if i + 1 < len(pieces):
-                self._download(flat, pieces[i + 1], (i + 1) % 2)
-            streams.synchronize(self._downloaded[i % 2], self._transport, activity)
-            work(self._half(flat, piece, i % 2))
-            self._upload(flat, piece, i % 2)
-        current.wait_event(self._uploaded[(len(pieces) - 1) % 2])
+        written = actions.event()
+        downloaded = actions.event(), actions.event()
+        uploaded = actions.event(), actions.event()
 
-    def _half(self, flat: Array, piece: Sequence[slice], half: int) -> Array:
-        """Return the start of a half of the buffer, as an array for the piece's elements."""
-        n = sum(part.stop - part.start for part in piece)
-        return self._halves[half][: n * flat.itemsize].view(flat.dtype)
+        def copy(index: int, to_host: bool) -> Array:
+            """Copy a piece's slices, which are adjacent in its half, and return that memory."""
+            half = self._halves[index % 2]
+            stream = self._download_stream if to_host else self._upload_stream
+            filled = 0
+            for part in pieces[index]:
+                ends = address(half) + filled, start + part.start * dtype.itemsize
+                to, source = ends if to_host else reversed(ends)
+                nbytes = (part.stop - part.start) * dtype.itemsize
+                actions.copy(to, source, nbytes, stream)
+                filled += nbytes
+            actions.record((downloaded if to_host else uploaded)[index % 2], stream)
+            return half[:filled].view(dtype)
 
-    def _download(self, flat: Array, piece: Sequence[slice], half: int) -> None:
-        """Copy a piece to the host, after the half's previous piece is back on the GPU."""
-        self._download_stream.wait_event(self._uploaded[half])
-        self._copy(flat, piece, half, self._download_stream, to_host=True)
-        self._downloaded[half].record(self._download_stream)
-
-    def _upload(self, flat: Array, piece: Sequence[slice], half: int) -> None:
-        self._copy(flat, piece, half, self._upload_stream, to_host=False)
-        self._uploaded[half].record(self._upload_stream)
-
-    def _copy(
-        self, flat: Array, piece: Sequence[slice], half: int, stream: Any, to_host: bool
-    ) -> None:
-        """Queue copies between a piece's slices of `flat` and a half, where they are adjacent."""
-        host_address = address(self._halves[half])
-        array_address = flat.data.ptr  # type: ignore[attr-defined]
-        for part in piece:
-            gpu_address = array_address + part.start * flat.itemsize
-            nbytes = (part.stop - part.start) * flat.itemsize
-            to, source = (host_address, gpu_address) if to_host else (gpu_address, host_address)
-            gpu_memory.copy(self._xp, to, source, nbytes, stream)
-            host_address += nbytes
+        actions.record(written)
+        actions.wait_on_stream(written, self._download_stream)
+        host_copies = deque([copy(0, to_host=True)])
+        for index in range(len(pieces)):
+            if index + 1 < len(pieces):
+                if index:  # the half's previous piece must be back on the GPU
+                    actions.wait_on_stream(uploaded[(index + 1) % 2], self._download_stream)
+                host_copies.append(copy(index + 1, to_host=True))
+            actions.wait_on_host(downloaded[index % 2])
+            actions.callback(work_on(host_copies.popleft()))
+            copy(index, to_host=False)
+        actions.wait_on_stream(uploaded[(len(pieces) - 1) % 2])
 
 
 def _unpin(cuda: Any, memory: Array) -> bool:

@@ -6,15 +6,13 @@ two copies and two barriers in each step on the node.
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from itertools import accumulate
 
-from hpcai.comm.gpu import memory
+from hpcai.comm.gpu.actions import ALLOCATION_ALIGNMENT, WORKSPACE, WORKSPACE_BASES, Buffer
+from hpcai.comm.gpu.executor import GpuExecutor
 from hpcai.comm.gpu.peers import Peers
 from hpcai.common.integers import round_up
-from hpcai.common.xp import Array
-from hpcai.ops.gpu.device import address
 
 MIN_EXACT_BYTES = 16 << 20
 """An exact call needs more bytes to gain from the buffer: so many are one piece of a segment."""
@@ -22,58 +20,43 @@ MIN_EXACT_BYTES = 16 << 20
 MAX_BYTES = 4 << 30
 """Limits the buffer. It holds a block or the embedding of a model of 70 billion parameters."""
 
-ALIGNMENT = 256
-"""That of CUDA's own allocations."""
-
 
 class Workspace:
     """One rank's part of the buffer, which grows to the largest call."""
 
-    def __init__(self, peers: Peers):
+    def __init__(self, peers: Peers, executor: GpuExecutor):
         self._peers = peers
+        self._executor = executor
         self._number: int | None = None  # of its block in the pool
         self._max_bytes = MAX_BYTES
 
-    @contextlib.contextmanager
-    def holding(self, arrays: Sequence[Array], lie_alike: bool) -> Iterator[list[Array] | None]:
-        """Yield contiguous arrays in symmetric memory, and write copies back. Collective on a node.
+    def places(self, lengths: Sequence[int]) -> list[Buffer] | None:
+        """Return a place for each array of so many bytes; None on the node if they do not fit.
 
-        Yield None if they lie there already, or do not fit.
-
-        lie_alike: what `Peers.buckets_lie_alike` has said of them.
+        It is collective on the node only if the buffer grows. No rank has a list for such a call
+        yet, so all are here.
         """
-        peers = self._peers
-        moved = [
-            i
-            for i, x in enumerate(arrays)
-            if x.size and not (lie_alike and peers.own_location(address(x)))
-        ]
-        lengths = [round_up(arrays[i].nbytes, ALIGNMENT) for i in moved]
-        base = self._reserve(sum(lengths)) if moved else None
-        if base is None:
-            yield None
-            return
-        held = list(arrays)
-        for i, start in zip(moved, accumulate(lengths, initial=base), strict=False):
-            held[i] = peers.view(start, arrays[i].shape, arrays[i].dtype)
-            memory.copy(peers.xp, start, address(arrays[i]), arrays[i].nbytes)
-        yield held
-        for i in moved:
-            memory.copy(peers.xp, address(arrays[i]), address(held[i]), arrays[i].nbytes)
-
-    def _reserve(self, nbytes: int) -> int | None:
-        """Return the address of so many bytes, or None on all ranks of the node."""
-        if nbytes > self._max_bytes:
+        rounded = [round_up(nbytes, ALLOCATION_ALIGNMENT) for nbytes in lengths]
+        if not self._reserve(sum(rounded)):
             return None
+        whole = Buffer(WORKSPACE, bases=WORKSPACE_BASES)
+        return [whole.at(start) for start in accumulate(rounded[:-1], initial=0)]
+
+    def _reserve(self, nbytes: int) -> bool:
+        if nbytes > self._max_bytes:
+            return False
         pool = self._peers.pool
-        if self._number is not None and pool.blocks[self._number].stride < nbytes:
+        if self._number is not None and pool.blocks[self._number].stride >= nbytes:
+            return True
+        if self._number is not None:
             pool.dropped.add(self._number)
+        allocation = self._peers.take(nbytes)
+        if allocation is None:
             self._number = None
-        if self._number is None:
-            allocation = pool.take(nbytes)
-            if allocation is None:
-                self._max_bytes = nbytes - 1  # so that later steps do not try again
-                return None
-            self._number, _ = allocation
-            pool.single_use.add(self._number)  # freed before a larger one is allocated
-        return pool.blocks[self._number].addresses[self._peers.transport.rank]
+            self._max_bytes = nbytes - 1  # so that later steps do not try again
+            self._executor.forget()  # lists that work in the buffer that has just been freed
+            return False
+        self._number, block = allocation
+        pool.single_use.add(self._number)  # freed before a larger one is allocated
+        self._executor.workspace = block.addresses[self._peers.transport.rank], block.table
+        return True

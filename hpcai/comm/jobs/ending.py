@@ -25,7 +25,7 @@ from hpcai.comm.jobs.state import this_job
 from hpcai.comm.launch import mismatch
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.transport.mpi import deadlines, library, ulfm
-from hpcai.comm.watchdog import ended_peers, guard, signal_log
+from hpcai.comm.watchdog import ended_peers, guard, signal_log, streams
 from hpcai.common import at_end
 from hpcai.common.output import flush, ignoring_write_errors
 from hpcai.common.text import one_line
@@ -229,6 +229,7 @@ class _Hooks:
         if ended_peers.state.has_ended:  # by os._exit
             return
         try:
+            streams.finish_watched_work()
             wait_for_others()
         except HpcaiError as error:
             if not (survives_failures() and isinstance(error, RankFailed)):  # others may recover

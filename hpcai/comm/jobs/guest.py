@@ -24,7 +24,7 @@ from hpcai.comm.launch import visible_gpus, without_mpi
 from hpcai.comm.transport.mpi import handles, library, ulfm
 from hpcai.comm.transport.mpi.freeing import DroppedCommunicators
 from hpcai.comm.transport.mpi.transport import first_transport
-from hpcai.comm.watchdog import stacks, timeouts, watch
+from hpcai.comm.watchdog import stacks, streams, timeouts, watch
 from hpcai.comm.watchdog.answers import SILENT_HOST, UNASKED, detail
 from hpcai.errors import HpcaiError, RankFailed, RanksLost, UsageError
 
@@ -128,6 +128,8 @@ def _end() -> None:
     comms = [comm for family in guest_families for comm in list(family() or ())]
     for comm in comms:
         comm.guard.shut(ENDED)
+    with contextlib.suppress(HpcaiError):  # a stall, which the watching thread reports
+        streams.finish_watched_work()
     stacks.details["guest_has_ended"] = lambda: True
     for watcher in watch.guests:
         watcher.tell_end()

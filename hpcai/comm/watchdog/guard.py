@@ -112,7 +112,8 @@ class CallGuard:
             self.check(call_name)
         self.inside = call_name
         self._collective_error_id = 0  # a new error may reuse the id of an earlier one
-        self._shut_fast_path()
+        if self.native is not None:  # `_shut_fast_path`, inlined too
+            self.native.caller = 0
 
     def admit(self, call_name: str) -> None:
         """As `check`, but with only four comparisons for the thread that made the last call."""
@@ -125,7 +126,8 @@ class CallGuard:
         """End the call."""
         # A closed guard stays "inside", so `enter` and `admit` need no test of `closed`.
         self.inside = self.closed
-        self._open_fast_path()
+        if self.native is not None:  # `_open_fast_path`, inlined as in `enter`
+            self.native.caller = 0 if self.closed else self.ident
 
     def mark_collective_error(self, error: BaseException) -> None:
         """Record that all ranks know of this error, which the running call is about to raise."""

@@ -19,13 +19,14 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from functools import cache, partial
+from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 from hpcai.comm.base.protocols import Transport
 from hpcai.comm.watchdog import findings, stacks, timeouts
 from hpcai.common.xp import namespace
 from hpcai.errors import StallError
+from hpcai.ops.gpu import libraries
 from hpcai.ops.gpu.device import chosen_streams
 
 # A host polls a GPU POLLS times, and then sleeps NAP_S seconds between polls. A sleep would add
@@ -41,6 +42,9 @@ HIGH_PRIORITY = -1
 
 NOT_READY = 600
 """cudaErrorNotReady, the status of an event or a stream whose work is still pending."""
+
+PER_THREAD_STREAM = 2
+"""cudaStreamPerThread, the handle of every thread's own default stream."""
 
 RELAXED_CAPTURE = 2
 """CU_STREAM_CAPTURE_MODE_RELAXED."""
@@ -163,22 +167,15 @@ latest_gpu: Any = None
 """The GPU of this process's latest message or collective."""
 
 
-@cache
-def _driver() -> Any:
-    """Return CUDA's driver, for a function that cupy does not offer; None without one."""
-    with contextlib.suppress(OSError):
-        return ctypes.CDLL("libcuda.so.1")
-    return None
-
-
 def use_as_helper(gpu: Any) -> None:
     """Make a GPU current on one of hpcai's own threads.
 
     By default a query or a wait on any thread spoils the program's capture of a CUDA graph, so the
     thread takes CUDA's relaxed capture mode. The main thread's mode is left to the program.
     """
-    if _driver() and threading.current_thread() is not threading.main_thread():
-        _driver().cuThreadExchangeStreamCaptureMode(ctypes.pointer(ctypes.c_int(RELAXED_CAPTURE)))
+    driver = libraries.driver()
+    if driver and threading.current_thread() is not threading.main_thread():
+        driver.cuThreadExchangeStreamCaptureMode(ctypes.pointer(ctypes.c_int(RELAXED_CAPTURE)))
     gpu.use()
 
 
@@ -280,6 +277,20 @@ def keep_after(owner: object, event: Any, used: object) -> None:
     weakref.finalize(owner, defer_cleanup, partial(_is_unused, event, used)).atexit = False
 
 
+@contextlib.contextmanager
+def in_turn(event: Any) -> Iterator[None]:
+    """Queue the body's work behind an event, and record that event again behind the work."""
+    stream = sys.modules["cupy"].cuda.get_current_stream()
+    stream.wait_event(event)
+    yield
+    event.record(stream)
+
+
+def identity(stream: Any) -> tuple[int, int]:
+    """Return what tells a stream of this thread from all others, which its handle may not."""
+    return stream.ptr, threading.get_ident() if stream.ptr == PER_THREAD_STREAM else 0
+
+
 class LastUse:
     """A context that orders the uses of something that outlives a call, on whichever streams.
 
@@ -292,7 +303,7 @@ class LastUse:
     def __init__(self, kept: object = None):
         self._cuda = sys.modules["cupy"].cuda
         self._kept = kept
-        self._first_stream = self._cuda.get_current_stream().ptr
+        self._first_stream = identity(self._cuda.get_current_stream())
         # It only orders streams, and is faster without a timestamp.
         self.event = self._cuda.Event(disable_timing=True)
 
@@ -303,7 +314,7 @@ class LastUse:
         stream = self._cuda.get_current_stream()
         self.event.record(stream)
         # On the allocating stream, the stream's order already protects the memory.
-        if self._kept is not None and stream.ptr != self._first_stream:
+        if self._kept is not None and identity(stream) != self._first_stream:
             keep_after(self, self.event, self._kept)
             # Once is enough, since later uses record the same event again.
             self._kept = None
@@ -333,6 +344,7 @@ class WatchedWork:
     Attributes:
         check: raises if a library has noticed a failure of the work.
         advice: for a stall in which no rank's GPU is behind.
+        counters: the addresses of `_WorkNumbers.finished` and `begun`.
     """
 
     def __init__(self, transport: Transport, event: Any):
@@ -342,12 +354,15 @@ class WatchedWork:
         self.activity = ""
         self.since = 0.0
         self._is_queued = True
+        self._is_timed = True
         self.check: Callable[[], None] = lambda: None
         self.advice = LOST_EVENT
         self._cuda = sys.modules["cupy"].cuda
         self._device = self._cuda.Device()
         self._counters = _WorkNumbers.from_buffer(self._cuda.alloc_pinned_memory(2))
         self._counters.finished = self._counters.begun = 0
+        finished = ctypes.addressof(self._counters)
+        self.counters = finished, finished + _WorkNumbers.begun.offset
         # Queued memsets may still write the counters after this object is gone.
         keep_after(self, event, self._counters)
         self._last_begun = 0
@@ -356,17 +371,36 @@ class WatchedWork:
         _watched.add(self)
         _start_watcher()
 
-    def begin(self) -> None:
-        """Let the GPU note when the current stream reaches the next work.
+    def start(self, activity: str, shows_begin: bool = True, is_timed: bool = True) -> int:
+        """Note that work is being queued, until `end`, and return its number for the `counters`.
 
-        A GPU that has begun a collective waits for others. One that has not is the cause of a
-        stall.
+        Args:
+            activity: names the work in the error.
+            shows_begin: whether the GPU writes `begun` when it reaches the work. A GPU that has
+                begun a collective waits for others. One that has not is the cause of a stall.
+            is_timed: whether the time until `end` counts. If the host's waits have timeouts of
+                their own, a long transfer may take longer than one.
         """
+        self.activity = activity
         self.since = time.monotonic()
-        self._last_begun = self._started + 1
-        begun = ctypes.addressof(self._counters) + _WorkNumbers.begun.offset
-        stream = self._cuda.get_current_stream()
-        self._cuda.runtime.memsetAsync(begun, self._last_begun % 256, 1, stream.ptr)
+        self._is_queued = False
+        self._is_timed = is_timed
+        # A counter has one byte. A GPU that is 256 calls behind must not seem to have finished.
+        self._started += 2 if (self._started + 1) % 256 == self._counters.finished else 1
+        if shows_begin:
+            self._last_begun = self._started
+        return self._started % 256
+
+    def end(self) -> None:
+        """Note that the work is queued, with its last write of the `counters`, and the event."""
+        if not self._is_timed:
+            self.since = time.monotonic()
+        self._is_queued = True
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the GPU has yet to count the latest work. It makes no call of CUDA."""
+        return bool(self._counters.finished != self._started % 256)
 
     def state(self) -> str:
         """Return whether the GPU is within work that has `begin`, behind it, or neither ("")."""
@@ -377,30 +411,22 @@ class WatchedWork:
         return findings.GPU_BEHIND if is_pending and is_old else ""
 
     @contextlib.contextmanager
-    def watching(self, activity: str, stream: Any = None) -> Iterator[None]:
-        """Watch the work that the body queues on this stream, by default the current stream.
-
-        activity: names the work in the error.
-        """
-        self.activity = activity
-        self.since = time.monotonic()
-        self._is_queued = False
-        # A counter has one byte. A GPU that is 256 calls behind must not seem to have finished.
-        self._started += 2 if (self._started + 1) % 256 == self._counters.finished else 1
+    def watching(
+        self, activity: str, stream: Any = None, shows_begin: bool = False
+    ) -> Iterator[None]:
+        """Watch the work that the body queues on this stream, by default the current stream."""
+        stream = stream or self._cuda.get_current_stream()
+        finished, begun = self.counters
+        number = self.start(activity, shows_begin)
         try:
+            if shows_begin:
+                self._cuda.runtime.memsetAsync(begun, number, 1, stream.ptr)
             yield
-            stream = stream or self._cuda.get_current_stream()
-            # `begun` is set too, so that work without `begin` leaves the counters equal.
-            both = ctypes.addressof(self._counters)
-            self._cuda.runtime.memsetAsync(both, self._started % 256, 2, stream.ptr)
+            # `begun` is set too, so that work that shows no beginning leaves the counters equal.
+            self._cuda.runtime.memsetAsync(finished, number, 2, stream.ptr)
             self.event.record(stream)
         finally:
-            self._is_queued = True
-
-    def watch(self, activity: str) -> None:
-        """Watch the work that has been queued on the current stream."""
-        with self.watching(activity):
-            pass
+            self.end()
 
     def forgive(self, seconds: float) -> None:
         """Extend the timeout by the seconds for which the job was suspended."""
@@ -428,7 +454,8 @@ class WatchedWork:
         if has_finished:
             self._finished = started
             return False
-        return time.monotonic() - self.since > self.transport.timeout_s + WATCH_INTERVAL_S
+        is_old = time.monotonic() - self.since > self.transport.timeout_s + WATCH_INTERVAL_S
+        return is_old and (self._is_queued or self._is_timed)
 
     def _poll(self) -> bool:
         """Query the event. The counter alone cannot tell a failed GPU from a slow one."""
@@ -441,6 +468,20 @@ class WatchedWork:
 _watched: weakref.WeakSet[WatchedWork] = weakref.WeakSet()
 _watcher: threading.Thread | None = None
 _starting = threading.Lock()
+
+
+def finish_watched_work() -> None:
+    """Wait for this process's GPU work, before the ranks agree that their programs have ended.
+
+    It may read another rank's memory and events, which go with that rank's process.
+
+    Raises: StallError.
+    """
+    for work in list(_watched):
+        if work.is_pending:
+            # A failed GPU does no more work, and the program's own reads report it.
+            with contextlib.suppress(sys.modules["cupy"].cuda.runtime.CUDARuntimeError):
+                synchronize(work.event, work.transport, work.activity)
 
 
 def _gpu_state() -> str:

@@ -75,7 +75,8 @@ def fold_pair(out: Array, x: Array, op: str, reference: bool) -> None:
         out[:] = layers.fold_into(out.astype(np.float32), x, op)
     else:
         at = address(out)
-        collective_launches.fold_pair(x, at, at, address(x), x.nbytes, x.dtype, op, 1)
+        launch = collective_launches.fold_pair(at, at, address(x), x.nbytes, x.dtype, op, 1)
+        launch.run(namespace(x))
 
 
 @takes(wide="f32 3 n", half="f16|bf16 3 n")
@@ -91,9 +92,8 @@ def span_copies(wide: Array, half: Array, reference: bool) -> None:
         else:
             nbytes = x[0].nbytes
             spans = namespace(x).asarray([[0, 0, nbytes], [out.strides[0], x.strides[0], nbytes]])
-            collective_launches.copy_spans(
-                spans, address(out), address(x), nbytes, cast, half.dtype
-            )
+            places = address(spans), len(spans), address(out), address(x)
+            collective_launches.copy_spans(*places, nbytes, cast, half.dtype).run(namespace(x))
 
 
 @takes(source="f32 n", target="f32 n")

@@ -1,19 +1,23 @@
-"""Launches the kernels of the steps of collectives (kernels/cuda/collectives.cu).
+"""The launches of the kernels of collectives (kernels/cuda/collectives.cu, fold.cu and wire.cu).
 
-They work on addresses, which the schedules have laid out. `like` is any array on the current GPU.
-`bases` is an array there with an address for each rank of the node.
+Each function returns a `Launch`, which a prepared list keeps (comm/gpu/actions.py). They work on
+addresses, which the schedules have laid out. `bases` is that of a table with an address for each
+of the node's `ranks`.
 """
 
 from __future__ import annotations
 
+from typing import Any, NamedTuple
+
 import numpy as np
 
-from hpcai.common.xp import Array
-from hpcai.ops.gpu.launches import SHORT_NAMES, THREADS, WARP, launch
-from hpcai.ops.gpu.memory import address
+from hpcai.ops.gpu import compiled
+from hpcai.ops.gpu.launches import SHORT_NAMES, THREADS, WARP, blocks_for
 from hpcai.ops.reference.layers import FOLD_OPERATIONS
 
 FILE = "collectives.cu"
+
+ADDRESS_BYTES = 8
 
 WORD_BYTES = 16
 """The bytes that a thread moves at a time."""
@@ -22,12 +26,34 @@ LANE_BYTES = 64
 """The bytes that a thread moves of a span or row: enough to amortize its index arithmetic."""
 
 MAX_THREADS = 64 * THREADS
-"""Links limit a collective's kernels, so few blocks suffice. The backward pass gets the others."""
+"""Links limit the kernels between GPUs, so few blocks suffice. The backward pass gets the others.
+"""
+
+
+class Launch(NamedTuple):
+    """A kernel with its work items, and its arguments, which are all integers or addresses."""
+
+    file: str
+    name: str
+    threads: int
+    arguments: tuple[Any, ...]
+
+    def configured(self, xp: Any) -> tuple[Any, int, int]:
+        """Return the kernel for the current GPU, its blocks, and the threads of a block."""
+        device = xp.cuda.get_device_id()
+        function = compiled.kernel(xp, device, self.file, self.name)
+        return function, blocks_for(xp, device, self.threads), THREADS
+
+    def run(self, xp: Any) -> None:
+        """Launch it now, on the current GPU and stream."""
+        if self.threads:
+            function, blocks, threads = self.configured(xp)
+            function((blocks,), (threads,), self.arguments)
 
 
 def _threads(nbytes: int) -> int:
-    """Return a thread for each word, and one for bytes that are not aligned, up to the limit."""
-    return min(MAX_THREADS, nbytes // WORD_BYTES + 1) if nbytes else 0
+    """Return a thread for each word, and one for bytes that are not aligned."""
+    return nbytes // WORD_BYTES + 1 if nbytes else 0
 
 
 def _lanes(nbytes: int) -> int:
@@ -36,80 +62,77 @@ def _lanes(nbytes: int) -> int:
 
 
 def fold_pair(
-    like: Array,
-    out: int,
-    left: int,
-    right: int,
+    out: int, left: int, right: int, nbytes: int, dtype: np.dtype, op: str, divisor: int
+) -> Launch:
+    """out = (left OP right) / divisor, where all three are addresses of `nbytes` on the GPU."""
+    arguments = out, left, right, nbytes // dtype.itemsize, np.int32(FOLD_OPERATIONS[op]), divisor
+    return Launch(FILE, f"fold_pair_{SHORT_NAMES[dtype]}", _threads(nbytes), arguments)
+
+
+def fold_ranks(
+    bases: int,
+    ranks: int,
+    targets: range,
+    offset: int,
     nbytes: int,
     dtype: np.dtype,
     op: str,
     divisor: int,
-) -> None:
-    """out = (left OP right) / divisor, where all three are addresses of `nbytes` on the GPU."""
-    arguments = out, left, right, nbytes // dtype.itemsize, np.int32(FOLD_OPERATIONS[op]), divisor
-    launch(like, FILE, f"fold_pair_{SHORT_NAMES[dtype]}", _threads(nbytes), *arguments)
-
-
-def fold_ranks(
-    bases: Array, targets: range, offset: int, nbytes: int, dtype: np.dtype, op: str, divisor: int
-) -> None:
-    """Fold these bytes of all ranks in rank order, divide, and write to the ranks `targets`.
-
-    `bases` has the address of each rank's array; `offset` counts bytes from there.
-    """
-    target_table = address(bases) + targets.start * bases.itemsize
-    start = offset // dtype.itemsize
-    stop = (offset + nbytes) // dtype.itemsize
-    launch(
-        bases,
-        "fold.cu",
-        f"fold_ranks_{SHORT_NAMES[dtype]}",
-        _threads(nbytes),
-        target_table,
-        np.int32(len(targets)),
-        address(bases),
-        np.int32(bases.size),
-        np.int32(FOLD_OPERATIONS[op]),
-        divisor,
-        start,
-        stop,
-    )
+) -> Launch:
+    """Fold these bytes of all ranks in rank order, divide, and write to the ranks `targets`."""
+    written = bases + targets.start * ADDRESS_BYTES, np.int32(len(targets))
+    read = bases, np.int32(ranks)
+    arguments = *written, *read, np.int32(FOLD_OPERATIONS[op]), divisor, offset, nbytes
+    threads = min(MAX_THREADS, _threads(nbytes))
+    return Launch("fold.cu", f"fold_ranks_{SHORT_NAMES[dtype]}", threads, arguments)
 
 
 def copy_spans(
-    spans: Array, out: int, source: int, longest: int, cast: str, dtype: np.dtype
-) -> None:
+    spans: int, count: int, out: int, source: int, longest: int, cast: str, dtype: np.dtype
+) -> Launch:
     """Copy many spans.
 
     Args:
-        spans: (count, 3) int64: the offset from `out`, the offset from `source`, and the bytes
-            there.
+        spans: a table of (count, 3) int64: the offset from `out`, the offset from `source`, and the
+            bytes there.
         longest: the bytes of the longest span.
         cast: "widen" from `dtype` to f32, "narrow" back, or empty.
     """
     name = f"{cast}_spans_{SHORT_NAMES[dtype]}" if cast else "copy_spans"
     lanes = _lanes(longest)
-    launch(spans, FILE, name, len(spans) * lanes, out, source, address(spans), len(spans), lanes)
+    return Launch(FILE, name, count * lanes, (out, source, spans, count, lanes))
 
 
-def cast(like: Array, out: int, source: int, n: int, way: str, dtype: np.dtype) -> None:
+def cast(out: int, source: int, n: int, way: str, dtype: np.dtype) -> Launch:
     """Convert n elements. way: "widen" from `dtype` to f32, or "narrow" back."""
-    launch(like, "fold.cu", f"{way}_{SHORT_NAMES[dtype]}", n // 4 + 1, out, source, n)
+    return Launch("fold.cu", f"{way}_{SHORT_NAMES[dtype]}", _threads(4 * n), (out, source, n))
 
 
-def spread(bases: Array, source: int, offset: int, nbytes: int) -> None:
+def divide(x: int, nbytes: int, dtype: np.dtype, divisor: int) -> Launch:
+    """Divide numbers of 32 or 64 bits in place."""
+    arguments = x, divisor, nbytes // dtype.itemsize
+    return Launch("fold.cu", f"divide_{SHORT_NAMES[dtype]}", _threads(nbytes), arguments)
+
+
+def order(way: str, x: int, nbytes: int, dtype: np.dtype, op: str) -> Launch:
+    """Turn f32 or f64 "to" integers of the same order, or back "from" them, for "max" or "min"."""
+    arguments = x, nbytes // dtype.itemsize, np.int32(op == "max")
+    return Launch(FILE, f"{way}_order_{SHORT_NAMES[dtype]}", _threads(nbytes), arguments)
+
+
+def spread(bases: int, ranks: int, source: int, offset: int, nbytes: int) -> Launch:
     """Copy these bytes from the rank `source` to all others."""
-    arguments = address(bases), np.int32(bases.size), np.int32(source), offset, nbytes
-    launch(bases, FILE, "spread", _threads(nbytes), *arguments)
+    arguments = bases, np.int32(ranks), np.int32(source), offset, nbytes
+    return Launch(FILE, "spread", min(MAX_THREADS, _threads(nbytes)), arguments)
 
 
-def swap_rows(bases: Array, rank: int, offset: int, row_bytes: int) -> None:
+def swap_rows(bases: int, ranks: int, rank: int, offset: int, row_bytes: int) -> Launch:
     """Do this rank's share of an all-to-all in place."""
     lanes = _lanes(row_bytes // 2)
-    arguments = address(bases), np.int32(bases.size), np.int32(rank), offset, row_bytes, lanes
-    launch(bases, FILE, "swap_rows", min(MAX_THREADS, (bases.size - 1) * lanes), *arguments)
+    arguments = bases, np.int32(ranks), np.int32(rank), offset, row_bytes, lanes
+    return Launch(FILE, "swap_rows", min(MAX_THREADS, (ranks - 1) * lanes), arguments)
 
 
-def code_wire(direction: str, form: str, table: Array, blocks: int, *arguments: object) -> None:
-    """Launch "encode" or "decode" of wire.cu, which lists the further arguments."""
-    launch(table, "wire.cu", f"{direction}_wire_{form}", WARP * blocks, table, blocks, *arguments)
+def code_wire(direction: str, form: str, table: Any, blocks: int, *arguments: Any) -> Launch:
+    """Run "encode" or "decode" of wire.cu, which lists the further arguments."""
+    return Launch("wire.cu", f"{direction}_wire_{form}", WARP * blocks, (table, blocks, *arguments))

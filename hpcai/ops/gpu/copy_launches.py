@@ -5,9 +5,10 @@ from __future__ import annotations
 import functools
 import math
 import operator
+import threading
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from collections.abc import Hashable, Iterable, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -23,6 +24,9 @@ TYPES = {DTYPES[name]: number for number, name in enumerate(("f16", "bf16", "f32
 
 MIN_SIDE = 8
 """With a shorter axis, a transposed tile would be almost empty."""
+
+TABLES = 512
+"""So many copies keep their tables: two for each bucket of a large model."""
 
 Layout = tuple[tuple[int, ...], tuple[int, ...], np.dtype]
 _layout = operator.attrgetter("shape", "strides", "dtype")
@@ -69,19 +73,33 @@ def copy_arrays(targets: Sequence[Array], sources: Sequence[Array]) -> None:
     elements. Conversions give numpy's bits, except for the sign and payload of a NaN. Where targets
     overlap, the later pair wins. A source may overlap a target only by being its own target.
 
-    Cost: one upload and one kernel; k of each if k targets interleave or partly overlap.
+    Cost: one kernel; k if k targets interleave or partly overlap. Each has a table of addresses,
+    which is uploaded only if no recent call on this stream has had the same arrays.
     """
     if len(targets) != len(sources):
         raise ValueError(f"expected as many sources as targets, {len(targets)}, got {len(sources)}")
+    if not targets:
+        return
     arrays = *targets, *sources
-    for table, count, tiles in _tables(tuple(map(_address, arrays)), tuple(map(_layout, arrays))):
-        # Only the host's table is cached. cupy uploads it through pinned memory, and its pool gives
-        # the GPU's copy only to later work of this stream.
-        uploaded = namespace(targets[0]).asarray(table)
-        launch(uploaded, "copy.cu", "copy_arrays", THREADS * tiles, uploaded, count, tiles)
+    cuda = namespace(targets[0]).cuda
+    # A table belongs to the stream that has uploaded it, which also orders the reuse of its memory.
+    # All threads' default streams have the same handle.
+    stream = cuda.get_device_id(), cuda.get_current_stream(), threading.get_ident()
+    addresses, layouts = tuple(map(_address, arrays)), tuple(map(_layout, arrays))
+    for table, count, tiles in _uploaded_tables(namespace(targets[0]), stream, addresses, layouts):
+        launch(table, "copy.cu", "copy_arrays", THREADS * tiles, table, count, tiles)
 
 
-@functools.lru_cache(maxsize=64)
+@functools.lru_cache(maxsize=TABLES)
+def _uploaded_tables(
+    xp: Any, stream: Hashable, addresses: tuple[int, ...], layouts: tuple[Layout, ...]
+) -> list[tuple[Array, int, int]]:
+    """Return `_tables` on the GPU. stream: only a part of the cache's key."""
+    return [
+        (xp.asarray(table), count, tiles) for table, count, tiles in _tables(addresses, layouts)
+    ]
+
+
 def _tables(
     addresses: tuple[int, ...], layouts: tuple[Layout, ...]
 ) -> list[tuple[np.ndarray, int, int]]:

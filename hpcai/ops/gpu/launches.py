@@ -48,6 +48,11 @@ def _resident_blocks(xp: Any, device: int) -> int:
     return BLOCKS * xp.cuda.Device(device).attributes["MultiProcessorCount"]
 
 
+def blocks_for(xp: Any, device: int, threads: int, block: int = THREADS) -> int:
+    """Return the blocks for so many work items, but no more than the GPU runs at a time."""
+    return min((threads + block - 1) // block, _resident_blocks(xp, device) * THREADS // block)
+
+
 def launch(
     like: Array, file: str, name: str, threads: int, *arguments: Any, block: int = THREADS
 ) -> None:
@@ -69,8 +74,7 @@ def launch(
     for x in arguments:  # cupy does this for its own kernels, but not for raw ones
         if isinstance(x, array_type) and x.data.device_id != device:
             require_reachable(xp, x, device)
-    needed_blocks = (threads + block - 1) // block
-    blocks = min(needed_blocks, _resident_blocks(xp, device) * THREADS // block)
+    blocks = blocks_for(xp, device, threads, block)
     compiled.kernel(xp, device, file, name)((blocks,), (block,), arguments)
 
 

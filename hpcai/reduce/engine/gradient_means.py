@@ -160,9 +160,14 @@ class GradientGroup:
         # Calls may come on different streams, and share the buffers and the residuals.
         self._last_use = None if xp is np else gpu_streams.LastUse(dict(vars(self)))
 
-    def _pack(self, indices: list[int], dtype: np.dtype, extra: int = 0, align: int = 1) -> Array:
-        """Return a new buffer with a slot for each of these arrays, and `extra` elements more."""
-        lengths = [round_up(self._sizes[index], align) for index in indices]
+    def _pack(
+        self, indices: list[int], dtype: np.dtype, extra: int = 0, lengths: Sequence[int] = ()
+    ) -> Array:
+        """Return a new buffer with a slot for each of these arrays, and `extra` elements more.
+
+        lengths: of the slots, if some have padding.
+        """
+        lengths = lengths or [self._sizes[index] for index in indices]
         buffer = self._comm.symmetric_empty(sum(lengths) + extra, dtype, self._xp)
         buffer[:] = 0
         for index, start in zip(indices, accumulate(lengths, initial=0), strict=False):
@@ -229,10 +234,9 @@ class GradientGroup:
         self._buckets = arena.buckets(layout, F32.itemsize, bucket_bytes)
         self.reducers = bucket_reducers(compression, layout, self._buckets, self._comm.size)
         self._is_wire = all(reducer.is_wire for reducer in self.reducers)
-        longest = MAX_PACKED_ELEMENTS if has_two_levels(self._comm.layout) else MAX_PACKED_FOR_WIRE
+        on_host = MAX_PACKED_ELEMENTS if has_two_levels(self._comm.layout) else MAX_PACKED_FOR_WIRE
         on_gpu = self._xp is not np
-        if on_gpu:
-            longest = MAX_PACKED_ON_GPU
+        longest = MAX_PACKED_ON_GPU if on_gpu else on_host
         packed = [
             index
             for index in indices
@@ -244,9 +248,16 @@ class GradientGroup:
         self._apart: list[int] = []
         if not indices:
             return
-        self._coded = self._pack(packed, F32, align=arena.ALIGN)
-        gaps = arena.gaps(flat_layout([self.specs[index] for index in packed]))
-        padding = [position for gap in gaps for position in range(gap.start, gap.stop)]
+        # Padding counts in the scale of "sign". So a GPU pads only the arrays that a CPU packs too.
+        lengths = {index: round_up(self._sizes[index], arena.ALIGN) for index in packed}
+        if self._is_wire and on_gpu:
+            lengths |= {i: self._sizes[i] for i in packed if self._sizes[i] > on_host}
+        self._coded = self._pack(packed, F32, lengths=list(lengths.values()))
+        padding = [
+            position
+            for index, end in zip(packed, accumulate(lengths.values()), strict=True)
+            for position in range(end - lengths[index] + self._sizes[index], end)
+        ]
         self._padding = to_library(np.array(padding, np.int64), self._xp)
 
         places = {
@@ -262,7 +273,7 @@ class GradientGroup:
                 if self._slots[index] is None:
                     apart[index] = ((position, self._sizes[index]),)
                 else:
-                    run.append((position, round_up(self._sizes[index], arena.ALIGN)))
+                    run.append((position, lengths[index]))
             x = self._coded[stop - sum(length for _, length in run) : stop]
             stop -= x.size
             self._contents.append(_BucketArrays(x, list(apart)))

@@ -105,9 +105,6 @@ class GroupCarrier:
         for work in dist.batch_isend_irecv(batch):
             work.wait()
 
-    def check(self) -> None:
-        """Do nothing."""
-
 
 class SharedStream:
     """A stream of PyTorch and cupy, whose work overlaps with backward."""

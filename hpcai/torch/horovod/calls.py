@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import torch
 
 from hpcai.common.text import counted
-from hpcai.torch.backend.tensors import require_cpu
+from hpcai.torch.backend.calls import InvalidCall
 from hpcai.torch.horovod.collectives import COLLECTIVES, REDUCE_OPS, Reduction
 from hpcai.torch.horovod.negotiation import HorovodArgumentError, Negotiation, PendingCall
 from hpcai.torch.horovod.process_sets import ProcessSet, global_process_set
@@ -82,7 +82,11 @@ def _request(
         finish: turns the call's output tensors into its result.
     """
     for x in tensors:
-        require_cpu(x)
+        if not x.is_cpu:
+            raise InvalidCall(
+                f"hpcai's Horovod expected a CPU tensor, got a tensor on {x.device}: first assign "
+                "x = x.cpu(), or average a GPU's gradients with hpcai.GradientReducer"
+            )
     negotiation = process_set.negotiation
     call = negotiation.request(COLLECTIVES[kind], how, tensors, name)
     return Handle(negotiation, call, finish)

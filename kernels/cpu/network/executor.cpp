@@ -128,12 +128,8 @@ inline Status Executor::run_step(const Routine& routine, const Step& step) {
     const auto bytes = std::size_t(step.nbytes);
     const int slot = int(step.slot);
     switch (Action(step.action)) {
-        case SEND:
-            incoming_bytes_[slot] = 0;
-            return started(slot, link_->send(slot, int(step.peer), place, bytes));
-        case RECEIVE:
-            incoming_bytes_[slot] = bytes;
-            return started(slot, link_->receive(slot, int(step.peer), place, bytes));
+        case SEND: return send(slot, int(step.peer), place, bytes);
+        case RECEIVE: return receive(slot, int(step.peer), place, bytes);
         case WAIT: return wait(slot);
         case ENCODE:
         case DECODE: code(routine, step); return DONE;
@@ -157,6 +153,24 @@ inline Status Executor::run_step(const Routine& routine, const Step& step) {
         case PACK: pack(routine, routine.rules[std::size_t(step.slot)]); return DONE;
     }
     return DONE;
+}
+
+Status Executor::send(int slot, int peer, const unsigned char* data, std::size_t bytes) {
+    incoming_bytes_[slot] = 0;
+    return started(slot, link_->send(slot, peer, data, bytes));
+}
+
+Status Executor::receive(int slot, int peer, unsigned char* data, std::size_t bytes) {
+    incoming_bytes_[slot] = bytes;
+    return started(slot, link_->receive(slot, peer, data, bytes));
+}
+
+Status Executor::await(int slot) { return wait(slot); }
+
+// A barrier of the node's ranks.
+Status Executor::meet() {
+    node_key_[VALID] = -1;  // as in no call, so that a rank that has left the list is noticed
+    return with_node({AGREE, BYTES, SUM, 1, 0, node_->rank, node_->size, 0, 1, node_->size});
 }
 
 // The residual is the first buffer. Coding is timed here, since it is interleaved with transfers.
@@ -230,6 +244,10 @@ Status Executor::on_node(const Routine& routine, const Step& step) {
         work.set_buffers(at(step.left), at(step.place));
     else
         work.set_buffers(at(step.place));
+    return with_node(work);
+}
+
+inline Status Executor::with_node(const Work& work) {
     const double waited_before = node_->barrier.waited_s.load(std::memory_order_relaxed);
     // MPI moves messages only while it is polled. Without this, two rails could wait for each
     // other.
@@ -281,6 +299,10 @@ inline Status Executor::started(int slot, int error) {
 
 // The error's code is kept for Python, which makes the message; a step returns only a status.
 inline Status Executor::poll(int slot, bool& complete) {
+    if (slot == kOtherWork) {
+        advance();  // or the peers of this rank's messages would wait for that work too
+        return link_error ? LINK_FAILED : poll_other_work(complete);
+    }
     link_error = link_->test(slot, complete);
     if (link_error) return LINK_FAILED;
     in_flight_ &= ~(std::uint64_t(complete) << slot);

@@ -94,7 +94,7 @@ public:
     // node: of this rank and the others on its node; null if it is alone. crowded: there are more
     // ranks than cores.
     Executor(std::unique_ptr<Link> link, Node* node, bool crowded, bool has_spare_core);
-    ~Executor();
+    virtual ~Executor();
     Executor(const Executor&) = delete;
     Executor& operator=(const Executor&) = delete;
 
@@ -128,6 +128,21 @@ public:
     std::atomic<double> waiting_since{0}, waited_s{0};
     double coding_s = 0;  // in all steps ENCODE and DECODE
 
+protected:
+    // For a subclass with steps of its own (gpu/replay.cpp), whose ranks have compared their call.
+    void begin_compared() {
+        is_checked_ = true;
+        signals_due_ = 0;
+    }
+    void end_compared(Status status) { must_keep_array |= status != DONE && in_flight_; }
+    Status send(int slot, int peer, const unsigned char* data, std::size_t bytes);
+    Status receive(int slot, int peer, unsigned char* data, std::size_t bytes);
+    Status await(int slot);
+    Status meet();
+    // `await` takes this in place of a slot, and then polls that function.
+    static constexpr int kOtherWork = -1;
+    virtual Status poll_other_work(bool&) { return ABANDONED; }
+
 private:
     unsigned char* at(std::int64_t place) const {
         return buffers_[place >> kOffsetBits] + (place & ((std::int64_t(1) << kOffsetBits) - 1));
@@ -139,6 +154,7 @@ private:
     void pack(const Routine& routine, const PackRule& rule);
     Status check(const Routine& routine);
     Status on_node(const Routine& routine, const Step& step);
+    Status with_node(const Work& work);
     Status fetch(const Routine& routine, const Step& step);
     Status ended_on_node(Status status, double waited_before);
     void code(const Routine& routine, const Step& step);

@@ -108,17 +108,6 @@ Status try_rooted(PythonExecutor& executor, PyObject* const* arguments) {
     return run_fast(executor, call.digest, call.out.data, call.x.data, arguments);
 }
 
-// library: the addresses of MPI_Isend, MPI_Irecv and MPI_Test, the communicator, and MPI_BYTE.
-using Library = std::array<Address, 5>;
-
-std::unique_ptr<Link> mpi_link(const Library& library, int handle_bytes, int tag,
-                               std::vector<int> members) {
-    const auto [isend, irecv, test, comm, byte] = library;
-    MpiBinding binding{isend, irecv, test, comm, byte, tag, std::move(members)};
-    if (handle_bytes == sizeof(int)) return std::make_unique<MpiLink<int>>(std::move(binding));
-    return std::make_unique<MpiLink<void*>>(std::move(binding));
-}
-
 void construct(PythonExecutor* self, const Library& library, int handle_bytes, int tag, int size,
                std::vector<int> members, PythonNode* node, bool crowded, bool has_spare_core) {
     new (self) PythonExecutor(mpi_link(library, handle_bytes, tag, std::move(members)), node,
@@ -266,6 +255,14 @@ void serve_python(PythonExecutor& executor, unsigned long main_thread, nb::dict 
 }
 
 }  // namespace
+
+std::unique_ptr<Link> mpi_link(const Library& library, int handle_bytes, int tag,
+                               std::vector<int> members) {
+    const auto [isend, irecv, test, comm, byte] = library;
+    MpiBinding binding{isend, irecv, test, comm, byte, tag, std::move(members)};
+    if (handle_bytes == sizeof(int)) return std::make_unique<MpiLink<int>>(std::move(binding));
+    return std::make_unique<MpiLink<void*>>(std::move(binding));
+}
 
 void add_executor(nb::module_& module) {
     module.def("set_computing", &set_computing);

@@ -17,6 +17,7 @@
 #include "../codecs/compress.hpp"
 #include "../fold/copy.hpp"
 #include "deadline.hpp"
+#include "last_words.hpp"
 #include "exit_code.hpp"
 #include "signature.hpp"
 #include "tensors.hpp"
@@ -34,6 +35,7 @@
 #include "nests.hpp"
 #include "../network/executor.hpp"
 #include "../network/python.hpp"
+#include "../gpu/replay.hpp"
 #include "../node/node.hpp"
 #include "../node/python.hpp"
 #include "../base/parallel.hpp"
@@ -184,6 +186,9 @@ static nb::dict tables() {
     all["key"] = string_tuple({HPCAI_KEY(HPCAI_NAME)});
     all["actions"] = string_tuple({HPCAI_ACTIONS(HPCAI_NAME)});
     all["step"] = string_tuple({HPCAI_STEP(HPCAI_NAME)});
+    all["gpu_actions"] = string_tuple({HPCAI_GPU_ACTIONS(HPCAI_NAME)});
+    all["gpu_values"] = string_tuple({HPCAI_GPU_VALUES(HPCAI_NAME)});
+    all["gpu_arrays"] = nb::make_tuple(gpu::kArrayValues, gpu::kAlignment);
     all["pack_rule"] = string_tuple({HPCAI_PACK_RULE(HPCAI_NAME)});
     all["piece"] = string_tuple({HPCAI_PIECE(HPCAI_NAME)});
     all["schedule"] = nb::make_tuple(kMaxInFlight, kDigestOffset, kOffsetBits);
@@ -221,6 +226,7 @@ NB_MODULE(_native, m) {
     // objects that a program still holds at exit are freed with its process
     nb::set_leak_warnings(false);
     if (!hpcai::cpu::add_checked_operation(m.ptr())) throw nb::python_error();
+    m.def("set_last_words", &last_words::set);
     m.def("make_signal_table", &signal_filter::make_table);
     m.def("install_filter", &signal_filter::install);
     m.def("address", [](nb::handle x) {
@@ -251,6 +257,7 @@ NB_MODULE(_native, m) {
     m.def("set_solo", [](bool solo) { return std::exchange(is_solo, solo); });
     add_node(m);
     add_executor(m);
+    gpu::add_replay(m);
     add_fused(m);
     add_nests(m);
     add_tensors(m);

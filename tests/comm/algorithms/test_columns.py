@@ -11,7 +11,7 @@ from hpcai.comm.algorithms.schedule import FABRIC, Await, Call, OnNode, Pacing, 
 from hpcai.comm.base import domains
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.executors import links
-from hpcai.comm.gpu.executor import DEVICE_PACING
+from hpcai.comm.gpu.schedules import DEVICE_PACING
 from hpcai.ops import native
 from hpcai.reduce.reducers.wire import flat_call
 from tests.comm.algorithms import symbolic

@@ -12,7 +12,7 @@ from hpcai.comm.algorithms import compressed
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import FABRIC, Await, Code, OnNode, Pacing, Receive, Send
 from hpcai.comm.base.layout import NodeLayout
-from hpcai.comm.gpu.executor import DEVICE_PACING
+from hpcai.comm.gpu.schedules import DEVICE_PACING
 from hpcai.compress import quantize
 from hpcai.errors import RankMismatch
 from hpcai.ops import wire

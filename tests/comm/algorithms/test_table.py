@@ -19,7 +19,7 @@ from hpcai.comm.algorithms.schedule import (
     Span,
 )
 from hpcai.comm.base.layout import NodeLayout
-from hpcai.comm.gpu.executor import DEVICE_PACING, STAGED_PACING
+from hpcai.comm.gpu.schedules import DEVICE_PACING, STAGED_PACING
 from tests.comm.algorithms.steps import KIB, MIB, initials, lengths_of, steps_of
 
 HALVING = "halving_doubling"

@@ -23,8 +23,8 @@ from hpcai.comm.algorithms.schedule import (
 )
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.executors import cost_model
-from hpcai.comm.gpu.executor import DEVICE_PACING, NCCL_PACING
 from hpcai.comm.gpu.plan import AwaitGpu, Copies, NcclGroup, plan
+from hpcai.comm.gpu.schedules import DEVICE_PACING, NCCL_PACING
 from tests.comm.algorithms.steps import lengths_of, steps_of
 
 FIRST, SECOND, THIRD = Span(0, 0, 24).cut(3, 1)

@@ -7,14 +7,16 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
-from hpcai.comm.gpu import direct, memory, mpi_aware, peers, winners
+from hpcai.comm.gpu import memory, mpi_aware, peers, winners
+from hpcai.comm.gpu.actions import STREAM
 from hpcai.comm.gpu.device import device_of
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.common import log
 from hpcai.common.xp import bfloat16
 from hpcai.doctor import trial_job, tuning
-from hpcai.ops.gpu import collective_launches, compiled, launches
+from hpcai.ops.gpu import collective_launches, launches
 from tests.support import device
+from tests.support.comm.actions import decoded
 from tests.support.comm.executor import KINDS, assert_as_on_cpu, let_threads_take_gpus, run_on_gpus
 
 pytestmark = [pytest.mark.slow, device.only_standin]
@@ -101,6 +103,7 @@ def test_traffic_through_the_hosts_is_told_once(
                 comm.isend(x, 1).wait()
 
     monkeypatch.setattr(mpi_aware, "_is_plain_mpi", lambda transport: True)
+    monkeypatch.setattr(mpi_aware, "_is_claimed", lambda transport: False)
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", per_node)
     monkeypatch.setenv("HPCAI_GPU_MPI", setting)
     run_on_gpus(2, program)
@@ -164,32 +167,22 @@ def test_a_tuned_algorithm_that_is_not_possible_is_left_out(xp, monkeypatch):
     assert winners.load(key, threads.alone().transport, True) == {}
 
 
-def test_the_fold_takes_few_blocks_of_a_large_gpu(xp, monkeypatch):
-    grids = []
+def test_a_fold_between_gpus_takes_few_blocks_and_a_local_one_takes_all(xp, monkeypatch):
     monkeypatch.setattr(launches, "_resident_blocks", lambda *_: 1056)
-    monkeypatch.setattr(compiled, "kernel", lambda *_: lambda grid, *_: grids.append(grid))
-    collective_launches.fold_ranks(xp.empty(4, "u8"), range(4), 0, 1 << 30, bfloat16, "sum", 1)
-    assert grids == [(64,)]
+    fold = 1 << 30, bfloat16, "sum", 1
+    assert collective_launches.fold_ranks(0, 4, range(4), 0, *fold).configured(xp)[1] == 64
+    assert collective_launches.fold_pair(0, 0, 0, *fold).configured(xp)[1] == 1056
 
 
 def test_only_the_first_and_last_copies_are_on_the_stream_of_the_folds(xp, monkeypatch):
-    order = []
-    copy = memory.copy
+    def program(comm):
+        assert_as_on_cpu(comm, "allreduce", 300, np.float32)
+        (plan,) = comm.dispatch.device.executor._lists.values()
+        return " ".join(
+            "fold" if name == "LAUNCH" else "copy" if operands[-1] == STREAM else "aside"
+            for name, operands in decoded(plan.routine)
+            if name in ("LAUNCH", "COPY")
+        )
 
-    def recording(xp, to, source, nbytes, stream=None):
-        if stream is not None and xp.cuda.get_device_id() == 0:
-            order.append("copy" if stream == xp.cuda.get_current_stream() else "aside")
-        copy(xp, to, source, nbytes, stream)
-        if stream is not None:
-            stream.synchronize()  # so a copy that does not wait for the fold before it is too early
-
-    def fold(arrays, call):
-        order.extend(["fold"] * (arrays.rank == 0))
-        direct.allreduce(arrays, call)
-
-    monkeypatch.setattr(xp.cuda.machine, "LATE_S", 5.0)
-    monkeypatch.setattr(memory, "copy", recording)
-    monkeypatch.setitem(direct.COLLECTIVES, "allreduce", fold)
     monkeypatch.setattr(peers, "SEGMENT_BYTES", 800)
-    run_on_gpus(2, assert_as_on_cpu, "allreduce", 300, np.float32)
-    assert " ".join(order) == "copy aside fold aside aside fold aside fold copy"
+    assert run_on_gpus(2, program) == ["copy aside fold aside aside fold aside fold copy"] * 2

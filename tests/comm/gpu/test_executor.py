@@ -9,8 +9,7 @@ import pytest
 
 from hpcai.comm.algorithms import hierarchical, table
 from hpcai.comm.algorithms.schedule import Pacing
-from hpcai.comm.gpu import executor as gpu
-from hpcai.comm.gpu import peers
+from hpcai.comm.gpu import peers, schedules
 from hpcai.comm.watchdog.background import Background
 from hpcai.common.xp import bfloat16
 from hpcai.errors import RankFailed, RankMismatch
@@ -44,7 +43,7 @@ def way(request, monkeypatch):
     if "without" in request.param:
         monkeypatch.setenv("HPCAI_REACH", "0")
     for name in ("DEVICE_PACING", "STAGED_PACING"):
-        monkeypatch.setattr(gpu, name, Pacing(segment_bytes=400, depth=2, block_bytes=1200))
+        monkeypatch.setattr(schedules, name, Pacing(segment_bytes=400, depth=2, block_bytes=1200))
     monkeypatch.setattr(hierarchical, "BYTES_PER_PEER", 400)
     monkeypatch.setattr(table, "RING_MESSAGE_BYTES", 16)
     monkeypatch.setattr(table, "HALVING_RAIL_BYTES", 16)
@@ -142,7 +141,7 @@ def test_integers_and_complex_numbers_are_reduced_on_the_gpu(per_node, monkeypat
             for kind in KINDS[:2]:
                 assert_as_on_cpu(comm, kind, 41, dtype, op)
 
-    monkeypatch.delattr("hpcai.comm.gpu.device._on_host_copy")
+    monkeypatch.delattr("hpcai.comm.gpu.doors._on_host_copy")
     run_on_gpus(3, program)
 
 
@@ -269,7 +268,7 @@ def test_a_rank_that_fails_within_a_schedule_releases_the_others(monkeypatch):
     def program(comm):
         x = comm.allreduce(xp.asarray(np.ones(9, np.float32)))
         if comm.rank == 2:
-            comm.dispatch.device._executor._staging.download = None
+            comm.dispatch.device.executor._staging.take = None
         try:
             comm.allreduce(x)
         except RankFailed:

@@ -22,6 +22,7 @@ from hpcai.comm.watchdog import streams
 from hpcai.comm.watchdog.background import Background
 from hpcai.common.xp import copy_into
 from hpcai.errors import UsageError
+from hpcai.ops.gpu import libraries
 from tests.standin.simulated import capture
 from tests.support import device
 from tests.support.comm.gpu_ranks import all_are_right, needs_kernels
@@ -41,6 +42,11 @@ def xp(monkeypatch):
         monkeypatch.setattr(xp.cuda.machine, name, value)
     yield xp
     xp.cuda.Device(0).use()
+
+
+def watch(work):
+    with work.watching("allreduce"):
+        pass
 
 
 @pytest.mark.parametrize("kind", ["event", "stream", "handle"])
@@ -75,10 +81,10 @@ def test_the_watchdog_raises_an_error_before_the_limit_and_polls_only_pending_wo
         finished, failing = (
             streams.WatchedWork(SimpleNamespace(timeout_s=1e9), xp.cuda.Event()) for _ in range(2)
         )
-        finished.watch("allreduce")
+        watch(finished)
         finished.event.synchronize()
         monkeypatch.setattr(xp.cuda.machine, "LATE_S", 1e9)
-        failing.watch("allreduce")
+        watch(failing)
     xp.cuda.machine.errors.append(xp.cuda.runtime.CUDARuntimeError(700))
     assert not finished.is_late()
     with pytest.raises(xp.cuda.runtime.CUDARuntimeError, match="cudaErrorIllegalAddress"):
@@ -88,10 +94,10 @@ def test_the_watchdog_raises_an_error_before_the_limit_and_polls_only_pending_wo
 
 @pytest.mark.parametrize("is_pending, has_driver", [(False, False), (True, True), (True, False)])
 def test_the_watcher_spoils_no_capture_of_a_graph(xp, monkeypatch, is_pending, has_driver):
-    monkeypatch.setattr(streams, "_driver", lambda: has_driver and capture)
+    monkeypatch.setattr(libraries, "driver", lambda: has_driver and capture)
     monkeypatch.setattr(xp.cuda.machine, "LATE_S", 1e9)
     work = streams.WatchedWork(SimpleNamespace(timeout_s=1e9), xp.cuda.Event())
-    work.watch("allreduce")
+    watch(work)
     if not is_pending:
         xp.cuda.Device().synchronize()
     outcome = contextlib.nullcontext()
@@ -102,7 +108,7 @@ def test_the_watcher_spoils_no_capture_of_a_graph(xp, monkeypatch, is_pending, h
 
 
 def test_a_background_call_spoils_no_capture_of_a_graph(xp, monkeypatch):
-    monkeypatch.setattr(streams, "_driver", lambda: capture)
+    monkeypatch.setattr(libraries, "driver", lambda: capture)
     x = xp.asarray(np.ones(1))
     background = Background()
     with capture.capturing():
@@ -142,9 +148,7 @@ def test_a_kernel_on_an_array_of_another_gpu_needs_peer_access(xp, monkeypatch):
 
 def test_all_ranks_raise_if_nccl_fails_to_make_an_id(xp, monkeypatch):
     nccl = importlib.import_module("cupy.cuda.nccl")
-    monkeypatch.setattr(
-        nccl, "get_unique_id", MagicMock(side_effect=nccl.NcclError("NCCL_ERROR_SYSTEM_ERROR"))
-    )
+    monkeypatch.setattr(nccl, "get_unique_id", MagicMock(side_effect=nccl.NcclError(2)))
 
     def program(comm):
         with pytest.raises(UsageError, match="rank 0: NCCL_ERROR_SYSTEM_ERROR"):
@@ -178,7 +182,7 @@ def test_the_events_of_a_dropped_communicator_last_until_all_ranks_have_dropped_
                 streams.run_cleanups()
             comm.barrier()
             if (turn, comm.rank) == (0, 1):
-                part.dispatch.device.peers.finished.wait_on_stream()
+                xp.cuda.runtime.streamWaitEvent(0, *part.dispatch.device.peers.finished.others)
         if comm.rank == 0:
             streams.run_cleanups()
         comm.barrier()
@@ -234,7 +238,7 @@ def test_a_block_is_freed_only_after_its_last_collective(xp, monkeypatch):
     were_finished = []
 
     def noted(self, *arguments):
-        were_finished.append(self.finished.own.done)
+        were_finished.append(self._last_event.done)
         free(self, *arguments)
 
     def program(comm):

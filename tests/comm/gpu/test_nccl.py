@@ -12,7 +12,9 @@ import pytest
 
 import hpcai
 from hpcai.comm.gpu import nccl
+from hpcai.comm.watchdog import streams
 from hpcai.common.xp import bfloat16
+from hpcai.ops.gpu import libraries
 from hpcai.reduce.reducers.wire import flat_call
 from tests.standin.simulated import nccl as simulated_nccl
 from tests.standin.simulated import wheel
@@ -42,6 +44,10 @@ def test_the_log_names_nccl():
 def test_even_and_uneven_chunks_equal_those_of_cpus(monkeypatch, algorithm, variable):
     monkeypatch.setenv("HPCAI_ALGORITHM", variable)
     xp = device.library("cupy")
+    gc.collect()
+    for _ in range(3):  # else a first call frees the memory of earlier tests, which waits
+        xp.cuda.machine.drain()
+        streams.run_cleanups()
     reductions = ("f4", "mean"), (bfloat16, "sum"), ("f2", "max"), ("u1", "sum"), ("c8", "sum")
 
     def program(comm):
@@ -222,12 +228,12 @@ def test_a_communicator_is_reused_only_if_all_ranks_have_dropped_it(monkeypatch)
 
     def program(comm):
         carrier = nccl.OwnCarrier(comm.transport, xp)
-        first = carrier._comm
+        first = carrier.comm
         kept = [carrier] * comm.rank
         del carrier
         second = nccl.OwnCarrier(comm.transport, xp)
         kept.clear()
-        return second._comm is first, nccl.OwnCarrier(comm.transport, xp)._comm is first
+        return second.comm is first, nccl.OwnCarrier(comm.transport, xp).comm is first
 
     assert run_on_gpus(2, program) == [(False, True)] * 2
 
@@ -298,7 +304,7 @@ def test_cupys_loader_takes_the_sites_library_before_pypis_unless_it_is_too_old(
 ):
     for root in ("site", "nvidia/nccl"):
         (tmp_path / root / "lib").mkdir(parents=True)
-        flags = f"-shared -xc - -Wl,-soname,{nccl.LIBRARY} -o {root}/lib/{nccl.LIBRARY}".split()
+        flags = f"-shared -xc - -Wl,-soname,{libraries.NCCL} -o {root}/lib/{libraries.NCCL}".split()
         subprocess.run(["cc", *flags], input=f"int {function};".encode(), cwd=tmp_path, check=True)
     monkeypatch.setenv(variable, str(tmp_path / folder))
     program = f"""

@@ -7,9 +7,12 @@ from unittest.mock import MagicMock, call
 import numpy as np
 import pytest
 
+from hpcai.comm.algorithms.schedule import Span
 from hpcai.comm.gpu import node, peers
+from hpcai.comm.gpu.actions import ActionList, Buffer, array_buffers
 from hpcai.comm.gpu.direct import NodeCall
 from hpcai.comm.watchdog import streams
+from tests.support.comm.actions import decoded
 
 OWN = 1 << 30
 
@@ -26,30 +29,30 @@ def xp(transport):
     return xp
 
 
+def peers_of(transport, xp, board):
+    return peers.Peers(transport, xp, board, MagicMock(ptr=None))
+
+
 def test_arrays_are_symmetric_only_at_one_offset_within_a_block(xp, transport):
-    board = np.zeros((4, 3), np.int64)
-    gpus = peers.Peers(transport, xp, board)
-    block = gpus.segments()
-    assert block.addresses == [100, OWN, 300]
+    board = np.zeros((3, 3), np.int64)
+    gpus = peers_of(transport, xp, board)
+    assert gpus.segments().addresses == [100, OWN, 300]
     for offset in (-1, 0, (32 << 20) - 1, 32 << 20):
-        gpus.publish(OWN + offset)
-        board[0, 0] = board[0, 1]
-        assert gpus.common_location() is None
-        board[0, 2] = board[0, 1]
-        assert gpus.common_location() == ((block, offset) if offset in range(32 << 20) else None)
-    assert not board[1].any()
-
-
-def test_a_view_spans_the_bytes_of_its_elements(xp, transport):
-    peers.Peers(transport, xp, np.zeros((4, 3), np.int64)).view(300, (2, 5), np.float32)
-    assert xp.cuda.UnownedMemory.call_args.args[:2] == (300, 40)
+        for alike in (2, 3):
+            board[:] = 0
+            gpus.locator.publish([OWN + offset])
+            board[1:, :alike] = board[1:, 1:2]
+            (x,) = array_buffers(gpus.locator.placement())
+            assert bool(x.bases) == (alike == 3 and offset in range(32 << 20))
+            assert x.misalignment == offset % 16
+            assert not board[0].any()
 
 
 @pytest.mark.parametrize("end", ["refused", "given back", "dropped"])
 def test_a_block_is_unmapped_and_freed_once(xp, transport, end):
     cuda = xp.cuda.runtime
     xp.asarray.side_effect = MemoryError if end == "refused" else None
-    gpus = peers.Peers(transport, xp, np.array([[0, 0, 0], [1, 0, 1], [0, 0, 0], [0, 0, 0]]))
+    gpus = peers_of(transport, xp, np.array([[1, 0, 1], [0, 0, 0], [0, 0, 0]]))
     assert gpus.segments() is gpus.segments()
     assert gpus.refusal == ("rank 7: MemoryError" if end == "refused" else "")
     if end == "given back":
@@ -68,13 +71,13 @@ def test_peer_access_is_used_only_if_the_bytes_of_all_ranks_arrive(xp, transport
     cuda = xp.cuda.runtime
     written = {100: 1, 300: last}
     cuda.memsetAsync = lambda at, value, n, stream: written.update({at: value * n})
-    cuda.memcpyAsync = lambda to, source, *_: ctypes.memset(to, written[source], 1)
+    cuda.memcpy = lambda to, source, *_: ctypes.memset(to, written[source], 1)
     transport.shared.return_value = np.zeros(96, np.uint8)
-    gpus, reason = peers.attach(transport, xp)
+    gpus, reason = peers.attach(transport, xp, MagicMock())
     assert reason.removesuffix(" arrive in mapped memory") == why
     if not why:
         assert gpus.pool.dropped == {1}
-        assert cuda.eventQuery.call_count == cuda.streamWaitEvent.call_count == 4
+        assert cuda.eventQuery.call_count == 4
         assert xp.cuda.Event().record.call_count == 2
 
 
@@ -89,14 +92,16 @@ def test_peer_access_is_used_only_if_the_bytes_of_all_ranks_arrive(xp, transport
     ],
 )
 def test_a_segment_gets_only_what_others_read(xp, transport, monkeypatch, kind, root, copies):
-    gpus = peers.Peers(transport, xp, np.ones((4, 3), np.int64))
-    order = MagicMock()
-    gpus.ready, gpus.finished = order.ready, order.finished
-    monkeypatch.setitem(node.direct.COLLECTIVES, kind, order.kernel)
-    node.NodeGpus(gpus, order.meet).through_segments(
-        0, 6, 4, NodeCall(kind, range(3), root, "f4", "sum")
-    )
-    assert [copy.args[:3] for copy in xp.cuda.runtime.memcpyAsync.mock_calls] == copies
-    assert " ".join(name for name, _, _ in order.mock_calls) == (
-        "ready.record meet ready.wait_on_stream kernel finished.record meet finished.wait_on_stream"
-    )
+    gpus = peers_of(transport, xp, np.ones((3, 3), np.int64))
+    gpus.ready = MagicMock(own=MagicMock(ptr=1), others=[2, 3])
+    gpus.finished = MagicMock(own=MagicMock(ptr=4), others=[5, 6])
+    monkeypatch.setattr(ActionList, "launch", lambda actions, _: actions.add("LAUNCH", 0))
+    actions = ActionList(xp)
+    call = NodeCall(kind, 4, range(3), root, np.dtype("f4"), "sum")
+    node.NodeGpus(gpus, 0).add(actions, Buffer(0), [Span(0, 0, 24)], call)
+    listed = list(decoded(actions.words))
+    assert [tuple(operands[:3]) for name, operands in listed if name == "COPY"] == copies
+    assert [(name, *operands[:1]) for name, operands in listed if name != "COPY"] == [
+        *[("RECORD", 1), ("MEET",), ("STREAM_WAIT", 2), ("STREAM_WAIT", 3), ("LAUNCH", 0)],
+        *[("RECORD", 4), ("MEET",), ("STREAM_WAIT", 5), ("STREAM_WAIT", 6)],
+    ]

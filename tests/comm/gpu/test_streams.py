@@ -58,6 +58,19 @@ def test_work_is_late_a_second_after_the_timeout_until_it_has_ended(gpu, clock, 
     assert gpu.awaited == {0}
 
 
+def test_a_call_whose_host_has_timeouts_of_its_own_is_timed_from_its_end(gpu, clock, transport):
+    work = streams.WatchedWork(transport, gpu.stream.record())
+    gpu.is_busy = True
+    work.start("a sum", is_timed=False)
+    clock.now += 100
+    assert not work.is_late()
+    work.end()
+    clock.now += 6
+    assert not work.is_late()
+    clock.now += 0.5
+    assert work.is_late()
+
+
 @pytest.mark.parametrize("naps, end", [([], 107), ([52], 157)])
 def test_the_watcher_forgives_the_time_of_a_suspension(gpu, clock, transport, naps, end):
     work = streams.WatchedWork(transport, gpu.stream.record())
@@ -69,7 +82,8 @@ def test_the_watcher_forgives_the_time_of_a_suspension(gpu, clock, transport, na
     )
     gpu.is_busy = True
     clock.naps += naps
-    work.watch("a sum")
+    with work.watching("a sum"):
+        pass
     with pytest.raises(StallError, match="did not end a sum within 5 s"):
         streams._watch_loop()
     assert clock.now == end

@@ -62,7 +62,9 @@ def launchKernel(
     stream: int,
     addresses_of_arguments: int,
     extra: int,
+    ends_with_null: bool = False,
 ) -> None:
+    """ends_with_null: whether a null pointer follows the arguments, which shows their number."""
     binary, device, name = _functions[function]
     if device != machine.device():
         raise RuntimeError(f"CUDA_ERROR_INVALID_HANDLE: {name} was loaded on GPU {device}")
@@ -84,6 +86,9 @@ def launchKernel(
     parameters = module.kernels[name].parameters
     arguments.check(name, parameters)
     addresses = (ctypes.c_void_p * len(parameters)).from_address(addresses_of_arguments)
+    after_last = addresses_of_arguments + ctypes.sizeof(addresses)
+    if ends_with_null and (not all(addresses) or ctypes.c_void_p.from_address(after_last).value):
+        raise TypeError(f"{name}: expected {len(parameters)} arguments, got another number")
     values = [
         ctypes.string_at(address, size)
         for address, (_, size) in zip(addresses, parameters, strict=True)

@@ -41,6 +41,7 @@ class Status(IntEnum):
     NOT_SUPPORTED = 801
     CAPTURE_UNSUPPORTED = 900
     CAPTURE_INVALIDATED = 901
+    UNKNOWN = 999
 
 
 def error(status: Status) -> Exception:

@@ -60,8 +60,14 @@ def _replace_cuda() -> None:
 
 def _complete(cupy: ModuleType) -> None:
     """Replace what cupy itself has compiled for real GPUs, and add what tests look at."""
-    from . import arguments, calls, machine, thrust
+    from hpcai.ops.gpu import libraries
 
+    from . import arguments, by_address, calls, machine, thrust
+
+    # A library of the real name would also be found by Numba, JAX and cupy's own runtime.
+    libraries.driver = lambda: by_address.DRIVER
+    libraries.nccl = lambda: by_address.NCCL
+    cupy.cuda.runtime.check_status = by_address.check_status
     cupy.cuda.thrust.sort = thrust.sort
     cupy.cuda.thrust.argsort = thrust.argsort
     if not machine.DRY:

@@ -39,10 +39,11 @@ TICK_S = 0.001
 It is not a part of LATE_S, which a test may raise for a while.
 """
 
-DEFAULT_STREAMS = (0, 1, 2)
-"""The handles of the null, the legacy and the per-thread stream, which are all the legacy stream
-here.
-"""
+DEFAULT_STREAMS = (0, 1)
+"""The handles of the null and the legacy stream, which are the same."""
+
+PER_THREAD_STREAM = 2
+"""The handle of each thread's own stream, which only the legacy stream is ordered with."""
 
 turn = threading.RLock()
 """Held while work is given or done."""
@@ -68,6 +69,9 @@ on_tick: set[Callable[[], None]] = set()
 
 class _Current(threading.local):
     device = 0
+
+    def __init__(self) -> None:
+        self.own_streams: dict[int, Queue] = {}
 
 
 _current = _Current()
@@ -244,6 +248,9 @@ def queue_of(stream: int) -> Queue:
     if stream in DEFAULT_STREAMS:
         touch()
         return default_of(device())
+    if stream == PER_THREAD_STREAM:
+        touch()
+        return _current.own_streams.setdefault(device(), Queue(device()))
     if stream not in queues:
         raise error(Status.INVALID_HANDLE)
     return queues[stream]

@@ -31,9 +31,25 @@ TYPES = {
 OPERATIONS = {0: np.add, 1: np.multiply, 2: np.fmax, 3: np.fmin, 4: np.add}
 AVERAGE = 4
 
+UNHANDLED_CUDA_ERROR, INVALID_USAGE, REMOTE_ERROR = 1, 5, 6
+ERRORS = {
+    UNHANDLED_CUDA_ERROR: "NCCL_ERROR_UNHANDLED_CUDA_ERROR: unhandled cuda error",
+    2: "NCCL_ERROR_SYSTEM_ERROR: unhandled system error",
+    INVALID_USAGE: "NCCL_ERROR_INVALID_USAGE: invalid usage (run with NCCL_DEBUG=WARN for details)",
+    REMOTE_ERROR: "NCCL_ERROR_REMOTE_ERROR: there was a network error",
+}
+
 
 class NcclError(RuntimeError):
     """As cupy's."""
+
+    def __init__(self, status: int):
+        super().__init__(ERRORS[status])
+        self.status = status
+
+
+communicators: dict[int, NcclCommunicator] = {}
+"""By their handles."""
 
 
 def get_unique_id() -> bytes:
@@ -87,9 +103,9 @@ class NcclCommunicator:
         while not (devices := self._collect(0)):
             time.sleep(machine.TICK_S)
         if len(set(devices)) < ndev and faults.asked("nccl_isolated") is None:
-            raise NcclError(
-                "NCCL_ERROR_INVALID_USAGE: invalid usage (run with NCCL_DEBUG=WARN for details)"
-            )
+            raise NcclError(INVALID_USAGE)
+        self.comm = id(self)
+        communicators[self.comm] = self
 
     def _path(self, call: int | str, source: int, to: int) -> Path:
         return Path(tempfile.gettempdir(), f"nccl-{self._name}-{call}-{source}-{to}")
@@ -113,11 +129,11 @@ class NcclCommunicator:
 
     def _open_peers(self) -> None:
         if faults.asked("nccl_isolated") in ("", str(self._rank)):
-            raise NcclError("NCCL_ERROR_UNHANDLED_CUDA_ERROR: unhandled cuda error")
+            raise NcclError(UNHANDLED_CUDA_ERROR)
 
     def check_async_error(self) -> None:
         if faults.asked("nccl_link") is not None and (self._calls or self._messages):
-            raise NcclError("NCCL_ERROR_REMOTE_ERROR: there was a network error")
+            raise NcclError(REMOTE_ERROR)
 
     def _collective(
         self, name: str, sent: tuple, received: tuple, combine: Callable, stream: int

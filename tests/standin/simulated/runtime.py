@@ -288,11 +288,16 @@ def streamQuery(stream: int) -> int:
 def streamWaitEvent(stream: int, event: int, flags: int = 0) -> None:
     if (record := _event(event).latest()) is None:
         return
-    queue = machine.queue_of(stream)
-    if not waits.is_dropped("streamWaitEvent"):
-        queue.give(None, after=[record])
-    elif isinstance(record, machine.Position):
-        record.queue.overtakers[queue] = record
+    if waits.is_dropped("streamWaitEvent"):
+        _overtake(stream, event)
+    else:
+        machine.queue_of(stream).give(None, after=[record])
+
+
+def _overtake(stream: int, event: int, flags: int = 0) -> None:
+    """In place of a wait, let the stream go before the work that the event follows."""
+    if isinstance(record := _event(event).latest(), machine.Position):
+        record.queue.overtakers[machine.queue_of(stream)] = record
 
 
 def launchHostFunc(stream: int, callback: Callable[[Any], Any], arg: int) -> None:

@@ -2,7 +2,7 @@
 
     python -m tests.support.histories --count 1000               ranks are threads
     mpirun -n 4 python -m tests.support.histories --count 100    2 simulated nodes of 2 processes
-    python -m tests.support.histories --count 200 --plant        then drops each wait that they reach in turn, and tells which show
+    python -m tests.support.histories --count 200 --plant        then drops each wait that they reach in turn, and fails unless all show
 
 A seed fixes the program and the streams' random numbers, but not the order in which threads draw
 them. So a history that failed may need several runs to fail again.
@@ -11,18 +11,27 @@ them. So a history that failed may need several runs to fail again.
 from __future__ import annotations
 
 import argparse
+import faulthandler
+import gc
 import os
+import re
 import subprocess
 import sys
 from collections import defaultdict
+from typing import Any
 
 import hpcai
 from hpcai.comm.launch.launcher import launch
+from tests.support import device
 from tests.support.histories import history, plants
 
-PLANT_LIMIT_S = 600
-FOUND = 3
-"""The exit code of a run in which a planted fault has shown."""
+HISTORY_LIMIT_S = 60
+"""A history without one of its waits has hung after so long."""
+
+RUNNING = "history "
+"""Begins the line that such a run prints before each history. A failure before it proves nothing."""
+
+PROCESSES = 4
 
 
 def main() -> int:
@@ -40,12 +49,13 @@ def main() -> int:
     )
     parser.add_argument("--without", nargs="+", help=argparse.SUPPRESS)  # a site, and seeds
     options = parser.parse_args()
-    if options.without:
-        return _run_without(options.without[0], [int(seed) for seed in options.without[1:]])
-
     world = hpcai.init() if launch().name else None
     if world is not None:
         history.take_gpu(world)
+    device.library("cupy")
+    gc.freeze()  # so that the histories' collections are short
+    if options.without:
+        return _run_without(options.without[0], list(map(int, options.without[1:])), world)
     seeds_by_site = defaultdict(list)
     for seed in range(options.first, options.first + options.count):
         with plants.ignoring(lambda site: False) as sites:
@@ -58,38 +68,44 @@ def main() -> int:
             "waits",
             flush=True,
         )
-    if options.plant and world is None:
-        for site in sorted(site for site in seeds_by_site if options.plant in site):
-            print(f"{site}: {_plant(site, seeds_by_site[site][: options.tries])}", flush=True)
-    return 0
+    if not options.plant or world is not None:
+        return 0
+    missed = []
+    for site in sorted(site for site in seeds_by_site if options.plant in site):
+        seeds = seeds_by_site[site][: options.tries]
+        # Only between processes does a rank unmap memory that its kernels may still use.
+        found = _plant(site, seeds, []) or _plant(site, seeds, ["mpirun", "-n", str(PROCESSES)])
+        print(f"{site}: {found or f'NOT FOUND in {len(seeds)} histories'}", flush=True)
+        missed += [] if found else [site]
+    print(f"{len(missed)} dropped waits were missed")
+    return int(bool(missed))
 
 
-def _plant(site: str, seeds: list[int]) -> str:
-    """Run histories without a wait in a process of their own, which may crash or hang, and say what
-    happened.
+def _plant(site: str, seeds: list[int], launcher: list[str]) -> str:
+    """Run histories without a wait in a job of their own, which may crash or hang.
+
+    Return where and how that showed; empty if it did not.
     """
     command = [sys.executable, "-m", "tests.support.histories", "--without", site, *map(str, seeds)]
-    try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=PLANT_LIMIT_S)
-    except subprocess.TimeoutExpired:
-        return f"UNDECIDED after {PLANT_LIMIT_S} s"
-    if done.returncode == 0:
-        return f"NOT FOUND in {len(seeds)} histories"
-    return (
-        done.stdout.strip()
-        if done.returncode == FOUND
-        else f"ended with code {done.returncode}: {done.stderr[-200:]}"
-    )
+    done = subprocess.run([*launcher, *command], capture_output=True, text=True)
+    begun = [line for line in done.stdout.splitlines() if line.startswith(RUNNING)]
+    if done.returncode == 0 or not begun:
+        return ""
+    errors = re.findall(r"^(?:\[rank \d+\] )?(\w+Error|Timeout)", done.stderr, re.MULTILINE)
+    how = errors[-1] if errors else f"exit code {done.returncode}"
+    return f"found in {begun[-1]}{' on processes' if launcher else ''} ({how})"
 
 
-def _run_without(dropped: str, seeds: list[int]) -> int:
+def _run_without(dropped: str, seeds: list[int], world: Any) -> int:
     with plants.ignoring(lambda site: site == dropped):
-        for tries, seed in enumerate(seeds, 1):
+        for seed in seeds:
+            os.write(1, f"\n{RUNNING}{seed}\n".encode())
+            faulthandler.dump_traceback_later(HISTORY_LIMIT_S, exit=True)
             try:
-                history.check(seed)
+                history.check(seed, world)
             except Exception as error:
-                print(f"found in try {tries}, history {seed} ({type(error).__name__})", flush=True)
-                os._exit(FOUND)  # other ranks may still wait
+                print(type(error).__name__, file=sys.stderr, flush=True)
+                os._exit(1)  # other ranks may still wait
     return 0
 
 

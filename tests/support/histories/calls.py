@@ -6,6 +6,7 @@ The host reads nothing before the end, so only hpcai's own waits order it.
 from __future__ import annotations
 
 import contextlib
+import gc
 import random
 from typing import Any
 
@@ -15,7 +16,7 @@ from hpcai.comm.watchdog.background import Background
 from hpcai.common.xp import to_host
 from hpcai.reduce.reducers.codec_table import by_name
 
-ACTIONS = 12
+ACTIONS = 14
 MODULUS = 251
 """Values stay integers below it, so that sums are exact in any order."""
 
@@ -32,12 +33,19 @@ class Track:
         self.stream = stream
         self.seen: list[Any] = []
         n = comm.size * draw.choice([3, 64, 200])
+        with self.new_stream():  # a symmetric array is ready for any stream
+            symmetric = comm.symmetric_empty(n, np.float32, xp)
         with stream:
-            self.arrays = [xp.empty(n, np.float32), comm.symmetric_empty(n, np.float32, xp)]
+            self.arrays = [xp.empty(n, np.float32), symmetric]
             for x in self.arrays:
                 x[...] = xp.arange(n, dtype=np.float32)
             self.reducer = by_name(draw.choice(REDUCERS), comm.size)
             self.state = self.reducer.init(self.arrays[0])
+
+    def new_stream(self) -> Any:
+        if self.xp is np:
+            return contextlib.nullcontext()
+        return self.xp.cuda.Stream(non_blocking=True)
 
     def changed(self, x: Any) -> Any:
         x += np.float32(self.draw.randrange(MODULUS) + 7 * self.comm.rank)
@@ -58,6 +66,33 @@ class Track:
         x = self.any_array()
         self.draw_collective()(x)
         self.look_at(x)
+
+    def to_out(self) -> None:
+        x, out = self.draw.sample(self.arrays, 2)
+        self.look_at(self.comm.allreduce(self.changed(x), out=out))
+
+    def broadcasts(self) -> None:
+        """Let the hosts that only receive run ahead of their GPUs."""
+        for _ in range(4):
+            self.look_at(self.comm.broadcast(self.any_array()))
+
+    def dropped_array(self) -> None:
+        """Drop a symmetric array that is still in use, and write the next one on another stream."""
+        old = self.comm.symmetric_empty(self.arrays[0].size, np.float32, self.xp)
+        old[...] = self.any_array()
+        self.look_at(self.comm.allreduce(old))
+        del old
+        with self.new_stream() as stream:
+            new = self.comm.symmetric_empty(self.draw.choice([1, 1 << 20]), np.float32, self.xp)
+            new[:800].fill(-1)
+            if stream:
+                stream.synchronize()
+
+    def dropped_communicator(self) -> None:
+        """Drop it while its call is pending. The next one frees its memory."""
+        for _ in range(2):
+            self.look_at(self.comm.split(0).allreduce(self.any_array()))
+            gc.collect()
 
     def draw_collective(self) -> Any:
         comm = self.comm
@@ -152,6 +187,10 @@ def run(comm: Any, xp: Any, seed: int) -> list[np.ndarray]:
                 "messages",
                 "messages",
                 "reduction",
+                "to_out",
+                "broadcasts",
+                "dropped_array",
+                "dropped_communicator",
             ]
         )
         with track.stream:

@@ -19,15 +19,18 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.algorithms.schedule import Pacing
-from hpcai.comm.gpu import executor as gpu
-from hpcai.comm.gpu import messages, mpi_aware, peers, pinned, slots
+from hpcai.comm.gpu import messages, mpi_aware, peers, pinned, schedules, slots, workspace
+from hpcai.comm.transport.shared_memory import pool
 from tests.standin.simulated import machine
 from tests.support import device
 from tests.support.comm.executor import let_threads_take_gpus
-from tests.support.histories import calls, training
+from tests.support.histories import calls, stalls, training
 
 TRAINS_EVERY = 10
 """Seeds that are multiples of it train; the others mix calls."""
+
+STALLS_EVERY = 51
+"""With threads, seeds that are multiples of it let a GPU hang first."""
 
 PROCESSES_PER_NODE = 2
 
@@ -45,6 +48,7 @@ class Job(NamedTuple):
     ranks_per_node: int
     is_aware: bool
     has_ipc: bool
+    by_nccl: bool
 
 
 def job_of(seed: int, world: Any) -> Job:
@@ -55,7 +59,9 @@ def job_of(seed: int, world: Any) -> Job:
     ranks, ranks_per_node = (
         draw.choice(layouts) if world is None else (world.size, PROCESSES_PER_NODE)
     )
-    return Job(ranks, ranks_per_node, is_aware=draw.random() < 0.5, has_ipc=draw.random() < 0.75)
+    is_aware, has_ipc = draw.random() < 0.5, draw.random() < 0.75
+    # NCCL needs a GPU for each rank, and the processes of both nodes share two.
+    return Job(ranks, ranks_per_node, is_aware, has_ipc, world is None and draw.random() < 0.2)
 
 
 def take_gpu(world: Any) -> None:
@@ -72,12 +78,20 @@ def check(seed: int, world: Any = None) -> None:
     threads.
     """
     cupy = device.library("cupy")
+    if world is None and seed % STALLS_EVERY == 0:
+        stalls.check(cupy)
     job = job_of(seed, world)
     flags = "" if seed % TRAINS_EVERY else training.flags_of(seed)
 
     def on_all_ranks(xp: Any) -> list[list[np.ndarray]]:
         def program(comm: Any) -> list[np.ndarray]:
-            return _train(comm, xp, flags) if flags else calls.run(comm, xp, seed)
+            if flags:
+                return _train(comm, xp, flags)
+            seen = calls.run(comm, xp, seed)
+            # A proof of IPC that reads too early only costs speed.
+            why = comm.dispatch.device and comm.dispatch.device.why
+            assert not (job.has_ipc and why), why
+            return seen
 
         return threads.run(job.ranks, program) if world is None else [program(world.split(0))]
 
@@ -120,6 +134,8 @@ def _set_up(job: Job, are_threads: bool) -> Iterator[None]:
         patch.setenv("HPCAI_RANKS_PER_NODE", str(job.ranks_per_node))
         if not job.has_ipc:
             patch.setenv("HPCAI_REACH", "0")
+        if job.by_nccl:
+            patch.setenv("HPCAI_ALGORITHM", "nccl")
         if job.is_aware and are_threads:
             let_threads_take_gpus(patch)
             patch.setattr(mpi_aware, "is_allowed", lambda transport: True)
@@ -130,7 +146,11 @@ def _set_up(job: Job, are_threads: bool) -> Iterator[None]:
             patch.setattr(machine, "devices", job.ranks)
         patch.setattr(machine, "peer_access", set())
         for name in ("DEVICE_PACING", "STAGED_PACING"):
-            patch.setattr(gpu, name, Pacing(segment_bytes=400, depth=2, block_bytes=4000))
+            patch.setattr(schedules, name, Pacing(segment_bytes=400, depth=2, block_bytes=4000))
+        patch.setattr(schedules, "UPLOADS", 2)
+        patch.setattr(pinned, "ARENAS", 2)
+        patch.setattr(pool, "POOL_BYTES", 0)
+        patch.setattr(workspace, "MIN_EXACT_BYTES", 3000)
         patch.setattr(peers, "SEGMENT_BYTES", 1600)
         patch.setattr(pinned, "HALF_BYTES", 800)
         patch.setattr(messages, "PIECE_BYTES", 1000)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ctypes
 import functools
+import os
 from typing import Any
 
 NAMES = ("MPI_Isend", "MPI_Irecv", "MPI_Test")
@@ -25,13 +26,23 @@ def functions(MPI: Any) -> list[int] | None:
     sizes = {MPI._sizeof(kind) for kind in (MPI.Comm, MPI.Request, MPI.Datatype)}
     if sizes not in ({4}, {8}):
         return None
+    found = [_function(MPI, name) for name in NAMES]
+    if None in found:
+        return None
+    return [ctypes.cast(function, ctypes.c_void_p).value or 0 for function in found]
+
+
+def says_cuda_aware(MPI: Any) -> bool:
+    """Return whether the library says that it takes the addresses of NVIDIA's GPUs."""
+    if "CRAY MPICH" in MPI.Get_library_version().upper():  # it does not start if this is untrue
+        return os.environ.get("MPICH_GPU_SUPPORT_ENABLED") == "1"
+    query = _function(MPI, "MPIX_Query_cuda_support")  # of Open MPI, MPICH and MVAPICH
+    return query is not None and query() == 1
+
+
+def _function(MPI: Any, name: str) -> Any:
+    """Return a function of the library; None if it has none of this name."""
     # As the dynamic linker does for mpi4py: a profiler or a host program comes first, then the
     # module's own libraries.
     scopes = ctypes.CDLL(None), ctypes.CDLL(MPI.__file__)
-    addresses = []
-    for name in NAMES:
-        scope = next((scope for scope in scopes if hasattr(scope, name)), None)
-        if scope is None:
-            return None
-        addresses.append(ctypes.cast(getattr(scope, name), ctypes.c_void_p).value or 0)
-    return addresses
+    return next((getattr(scope, name) for scope in scopes if hasattr(scope, name)), None)

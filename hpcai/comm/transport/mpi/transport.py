@@ -254,7 +254,8 @@ class MpiTransport:
         with contextlib.suppress(self.MPI.Exception, RankFailed):
             if self.route is not None:
                 self.route.network.poll()
-            start_expected(self.expected)
+            if self.expected:
+                start_expected(self.expected)
             self.comm.Iprobe(self.members[self.rank], ALARM_TAG)  # only so that MPI makes progress
 
     def agree(self, key: Sequence[int]) -> bool:

@@ -1,0 +1,41 @@
+"""A history in which a GPU hangs. Some waits change no result, and only turn that into an error."""
+
+from __future__ import annotations
+
+import threading
+from typing import Any
+from unittest.mock import MagicMock
+
+import numpy as np
+import pytest
+
+from hpcai.comm import threads
+from hpcai.comm.watchdog import streams
+from hpcai.errors import StallError
+from tests.standin.simulated import machine
+
+TIMEOUT_S = 0.05
+
+
+def check(cupy: Any) -> None:
+    """Raises: AssertionError if the watchdog, or a host that waits for a message, misses the hang."""
+    has_recovered = threading.Event()
+
+    def program(comm: Any) -> None:
+        comm.limit_waits(TIMEOUT_S)
+        x = cupy.ones(4, np.float32)
+        machine.launch_queue().give(has_recovered.is_set)
+        comm.send(x, 0)
+        with pytest.raises(StallError, match="did not end a receive"):
+            comm.receive(np.empty(4, np.float32), 0).wait()
+        for (work,), _ in streams._watched.add.call_args_list:
+            work.since -= 2 * streams.WATCH_INTERVAL_S
+            assert work.is_late()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(streams, "_watched", MagicMock())  # the watching thread would end the job
+        try:
+            threads.run(1, program)
+        finally:
+            has_recovered.set()
+            machine.drain()
