@@ -38,7 +38,7 @@ def test_on_two_nodes_of_two_processes():
 
 
 @pytest.mark.parametrize(
-    "function", ["SideStream.after", "SideStream.join", "NodeGpus.in_place", "GpuDestination.join"]
+    "function", ["SideStream.after", "SideStream.join", "NodeGpus.add", "GpuDestination.join"]
 )
 def test_a_dropped_wait_shows(function):
     mixes = [seed for seed in range(100) if seed % history.TRAINS_EVERY]

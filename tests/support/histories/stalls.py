@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import threading
 from typing import Any
 from unittest.mock import MagicMock
@@ -16,9 +17,18 @@ from tests.standin.simulated import machine
 
 TIMEOUT_S = 0.05
 
+CLEANUP_PASSES = 3
+"""A cleanup may release an object that has a cleanup of its own."""
+
 
 def check(cupy: Any) -> None:
     """Raises: AssertionError if the watchdog, or a host that waits for a message, misses the hang."""
+    # Freeing what earlier histories have left waits for the GPU, which only the watchdog would end.
+    gc.collect()
+    machine.drain()
+    for _ in range(CLEANUP_PASSES):
+        streams.run_cleanups()
+        gc.collect()
     has_recovered = threading.Event()
 
     def program(comm: Any) -> None:
