@@ -5,7 +5,7 @@ threads.py       ranks as threads of one process, for tests and debugging
 work_group.py    slow work that ranks do together, and one copy of its result on each node
 communicator.py  the public methods, which try the kernels' fast path first
 calls/           arrays of any library, `out`, roots, uneven parts, numbers, objects, messages
-gpu/             peer access, CUDA-aware MPI, NCCL, and the GPU executor
+gpu/             calls on GPU arrays: doors.py admits, routes.py prepares, executor.py replays
 executors/       dispatch.py compares, plans, runs and fails every collective
 transport/       MPI, shared memory, a TCP ring, TLS and threads
 watchdog/        timeouts, stalls, slow and ended ranks, signals, the heartbeat, threads that call
