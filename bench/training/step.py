@@ -16,15 +16,16 @@
 All sides train the same layers on the same batch from the same initial parameters, and the losses
 of the first steps are compared before anything is timed. Then blocks of steps alternate; a block's
 time is the slowest rank's; medians are reported. PyTorch runs eagerly, on images in both memory
-formats, and compiled (torch.compile). Libraries that are not installed are skipped. A rank of one
-thread binds itself to a core.
- The arithmetic limit is the time of the step's products at the speed that numpy's
+formats, and compiled (torch.compile). With --dtype bf16 it runs under autocast, and JAX is skipped,
+as are libraries that are not installed. A rank of one thread binds itself to a core.
+The arithmetic limit is the time of the step's products at the speed that numpy's
 BLAS reaches on large matrices in the same run.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import copy
 import os
 import statistics
@@ -85,6 +86,8 @@ PRESETS = {
 """Sizes of a gpt: GPT-2 124M, and a long context."""
 RIVALS = ("torch", "compile", "jax")
 LIMIT = "arithmetic limit"
+LOSS_TOLERANCES = {"f32": 1e-4, "bf16": 2e-2}
+"""By dtype. In bf16 the sides round at different places."""
 
 
 def main() -> None:
@@ -132,7 +135,7 @@ def own_peak(arguments: argparse.Namespace) -> int:
         torch.set_num_threads(arguments.threads)
         compiled = torch.compile if arguments.peak_of == "compile" else lambda net: net
         net = torch_gpt(options, {}, arguments.tokens)
-        step = torch_step(torch, net, comm, x, y, adamw, "cpu", compiled)
+        step = torch_step(torch, net, comm, x, y, adamw, options, compiled)
     step()
     step()
     return memory.peak()
@@ -149,7 +152,7 @@ def parser() -> argparse.ArgumentParser:
     parser.add_argument("--context", type=int, default=128)
     parser.add_argument("--tokens", type=int, default=256, help="of a gpt's vocabulary")
     parser.add_argument("--tied", action="store_true", help="a gpt's head is its embedding")
-    parser.add_argument("--dtype", default="f32", help="of hpcai; the rivals have f32")
+    parser.add_argument("--dtype", choices=LOSS_TOLERANCES, default="f32", help="of all sides")
     parser.add_argument("--threads", type=int, default=1, help="of a rank")
     parser.add_argument("--memory", action="store_true", help="a gpt's peaks too, on one rank")
     parser.add_argument("--peak-of", help=argparse.SUPPRESS)
@@ -212,7 +215,7 @@ def checked_sides(
     sides["hpcai"] = ours
     if "torch" in arguments.against or "compile" in arguments.against:
         sides |= torch_sides(options, comm, x, y, dataset, arguments.against, torch_threads)
-    if "jax" in arguments.against and arguments.device == "cpu":
+    if "jax" in arguments.against and arguments.device == "cpu" and arguments.dtype == "f32":
         sides |= jax_side(options, comm, x, y, dataset)
 
     losses = {
@@ -220,7 +223,7 @@ def checked_sides(
         for name, step in sides.items()
     }
     for name, values in losses.items():
-        if not np.allclose(values, losses["hpcai"], rtol=1e-4):
+        if not np.allclose(values, losses["hpcai"], rtol=LOSS_TOLERANCES[arguments.dtype]):
             raise SystemExit(
                 f"{name} computes something else: losses {values}, hpcai {losses['hpcai']}"
             )
@@ -233,20 +236,21 @@ def checked_sides(
 
 def chosen(arguments: argparse.Namespace) -> Options:
     """hpcai's options for the model."""
-    where = ["--device", arguments.device] if arguments.device != "cpu" else []
+    common = ["--device", arguments.device] if arguments.device != "cpu" else []
+    common += ["--dtype", arguments.dtype]
     sgd = ["--optimizer", "momentum", "--lr", str(LR), "--momentum", str(MOMENTUM)]
     if arguments.model == "mlp":
-        return parse([*where, "--hidden", arguments.hidden, *sgd])
+        return parse([*common, "--hidden", arguments.hidden, *sgd])
     if arguments.model in CHANNELS:
         return parse(
-            [*where, "--model", arguments.model, "--channels", CHANNELS[arguments.model], *sgd]
+            [*common, "--model", arguments.model, "--channels", CHANNELS[arguments.model], *sgd]
         )
     shape = [
         f"--{name}={getattr(arguments, name)}" for name in ("layers", "width", "heads", "context")
     ]
-    shape += ["--dtype", arguments.dtype, *["--tied"] * arguments.tied]
+    shape += ["--tied"] * arguments.tied
     return parse(
-        [*where, "--data", "text:random", *shape, "--optimizer", "adamw", "--lr", str(ADAM_LR)]
+        [*common, "--data", "text:random", *shape, "--optimizer", "adamw", "--lr", str(ADAM_LR)]
     )
 
 
@@ -320,6 +324,7 @@ def torch_sides(
     if torch is None:
         return {}
     torch.set_num_threads(threads)
+    torch.backends.cudnn.allow_tf32 = False  # else only PyTorch's convolutions would round f32
     model = build_model(TrainingSettings.of(options), dataset)
     initial = {
         key: torch.from_numpy(value.copy())
@@ -334,19 +339,18 @@ def torch_sides(
     else:
         net = torch_gpt(options, initial, dataset.classes)
         optimize = adamw
-    where = "cpu" if options.device == "cpu" else "cuda"
     name = "torch DDP over Gloo" if comm.size > 1 else "torch"
-    sides = {name: torch_step(torch, copy.deepcopy(net), comm, x, y, optimize, where)}
+    sides = {name: torch_step(torch, copy.deepcopy(net), comm, x, y, optimize, options)}
     if options.model in CHANNELS:
         net = net.to(memory_format=torch.channels_last)
         name = f"{name}, channels last"
-        sides[name] = torch_step(torch, copy.deepcopy(net), comm, x, y, optimize, where)
+        sides[name] = torch_step(torch, copy.deepcopy(net), comm, x, y, optimize, options)
     if "torch" not in against:
         sides.clear()
     if "compile" in against:
         torch.compiler.reset()  # after another model it would compile for any shapes
         sides[f"{name}, compiled"] = torch_step(
-            torch, net, comm, x, y, optimize, where, torch.compile
+            torch, net, comm, x, y, optimize, options, torch.compile
         )
     return sides
 
@@ -408,19 +412,23 @@ def torch_step(
     x: Any,
     y: Any,
     optimize: Any,
-    where: str,
+    options: Options,
     compiled: Any = lambda net: net,
 ) -> Callable[[], float]:
-    """Return one step of a network, on several ranks in DDP."""
+    """Return one step of a network, with hpcai's device and dtype; on several ranks in DDP."""
+    where = "cpu" if options.device == "cpu" else "cuda"
     net = net.to(where)
     parallel = compiled(torch.nn.parallel.DistributedDataParallel(net) if comm.size > 1 else net)
     optimizer = optimize(torch, net.parameters())
     inputs = torch.from_numpy(x).to(where)
     labels = torch.from_numpy(y).reshape(-1).to(where)
+    is_bf16 = options.dtype == "bf16"
 
     def step() -> float:
         optimizer.zero_grad()
-        loss = torch.nn.functional.cross_entropy(parallel(inputs).reshape(len(labels), -1), labels)
+        with torch.autocast(where, torch.bfloat16) if is_bf16 else contextlib.nullcontext():
+            logits = parallel(inputs).reshape(len(labels), -1)
+            loss = torch.nn.functional.cross_entropy(logits, labels)
         loss.backward()
         optimizer.step()
         return comm.allreduce(np.array([loss.item()]), "mean")[0]
