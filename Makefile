@@ -184,7 +184,8 @@ bench-mpis: $(VENV)/bin/python  ## install three MPIs into build/mpis
 
 gpu-check: $(VENV)-gpu/bin/python  ## install, test and measure on this GPU, or else on a simulated one (docs/install.md)
 	$< -m bench.core.gpu_install check --mpi $(MPI) $(FOR_CUDA:%=--cuda %) $(WHEELS:%=--wheels %) \
-	    $(BUDGET_MINUTES:%=--minutes %) $(if $(ONLY),--only "$(ONLY)")
+	    $(BUDGET_MINUTES:%=--minutes %) $(if $(ONLY),--only "$(ONLY)") \
+	    $(if $(PROGRAMS),--programs "$(PROGRAMS)") $(PROGRAM_RANKS:%=--program-ranks %)
 
 gpu-wheels: $(VENV)/bin/python  ## download its packages into WHEELS, for Python FOR (3.12) and FOR_CUDA (13)
 	$< -m bench.core.gpu_install download --mpi $(MPI) --cuda $(or $(FOR_CUDA),13) \

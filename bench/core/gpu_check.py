@@ -4,6 +4,8 @@
     python -m bench.core.gpu_check
     # on a simulated GPU: finds typos, not speeds
     python -m bench.core.gpu_check --rehearse
+    # only your own programs, each under mpirun -n 2
+    python -m bench.core.gpu_check --programs FOLDER --program-ranks 2 --only '*.py'
 
 Each part runs in its own process with a time limit. A part that fails, crashes or times out is
 reported as a row, and the next part runs. The exit code is 1 if a law does not hold. What could not
@@ -24,6 +26,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
+from fnmatch import fnmatchcase
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -77,8 +80,23 @@ MORE_LAWS = (
 PYTEST = "-m", "pytest", "-v", "-rfEs", "-pno:zarr", "--timeout", "100", "-m", "not big"
 SMALL = "-m", "hpcai.doctor.selfcheck.worker", "CUDA kernels", "--small"
 HOOK = "-m", "hpcai.torch", "bench/core/gpu_hook.py"
+PROGRAMS = "-m", "bench.core.gpu_programs"
 PACKAGES = "cupy-cuda13x", "cupy-cuda12x", "nvidia-cudnn-frontend", "torch", "mpi4py"
 MPS = "nvidia-cuda-mps-control"
+
+# NCCL refuses two ranks on one GPU of a host. If each has its own NCCL_HOSTID, here its process ID,
+# NCCL should take them for two hosts, and connect them by sockets. No GPU has confirmed this yet.
+OWN_HOST_ID = "sh", "-c", 'NCCL_HOSTID=host$$ exec "$@"', "sh"
+AS_HOSTS = {
+    "NCCL_SOCKET_IFNAME": "lo",
+    "NCCL_IB_DISABLE": "1",
+    "NCCL_P2P_DISABLE": "1",
+    "NCCL_SHM_DISABLE": "1",
+    "HPCAI_RANKS_PER_NODE": "1",
+}
+
+USER_PROGRAM_S = 120
+"""The time limit of each program of --programs."""
 
 
 class Part(NamedTuple):
@@ -91,6 +109,7 @@ class Part(NamedTuple):
         tool: an NVIDIA program without which the part is skipped.
         law: whether a failure of the part fails the check.
         package: a Python package without which the part is skipped.
+        as_hosts: whether each rank acts as a host, so that NCCL lets the ranks share a GPU.
     """
 
     name: str
@@ -100,41 +119,63 @@ class Part(NamedTuple):
     tool: Sequence[str] = ()
     law: bool = False
     package: str = ""
+    as_hosts: bool = False
 
 
-PARTS = (
-    Part("doctor", ("-m", "hpcai.doctor", "--kernels"), 360, law=True),
-    Part("cuDNN", ("-m", "bench.core.gpu_parts", "cudnn"), 60, law=True),
-    Part("DDP with the hook", HOOK, 90, 2, law=True, package="torch"),
-    Part("kernels", ("-m", "bench.core.gpu_parts", "kernels"), 90),
-    Part("laws", (*PYTEST, "-n", "4", *LAWS), 150, law=True),
-    Part("laws on 2 processes", (*PYTEST, RANKS), 40, 2, law=True),
-    Part("ranks as threads", ("-m", "bench.core.gpu_parts", "threads"), 40),
+FIRST_PARTS = (
+    Part("cupy programs", (*PROGRAMS, "cupy"), 80, 2, law=True),
+    Part("kernels", ("-m", "bench.core.gpu_parts", "kernels"), 60),
+    Part("NCCL by sockets", (*PROGRAMS, "nccl"), 50, 2, law=True, as_hosts=True),
+    Part("DDP with the hook", HOOK, 60, 2, law=True, package="torch"),
     Part("2 processes", ("-m", "bench.core.gpu_parts", "processes"), 50, 2),
+)
+"""The first five minutes: one short look at each thing that a simulated GPU cannot show."""
+
+LATER_PARTS = (
+    Part("PyTorch programs", (*PROGRAMS, "torch"), 40, 2, law=True, package="torch"),
+    Part("DDP by sockets", HOOK, 50, 2, law=True, package="torch", as_hosts=True),
+    Part("cuDNN", ("-m", "bench.core.gpu_parts", "cudnn"), 60, law=True),
+    Part("gpt", ("-m", "bench.core.gpu_parts", "gpt"), 80),
+    Part("doctor", ("-m", "hpcai.doctor", "--kernels"), 300, law=True),
+    Part("laws", (*PYTEST, "-n", "4", *LAWS), 140, law=True),
+    Part("laws on 2 processes", (*PYTEST, RANKS), 40, 2, law=True),
+    Part("ranks as threads", ("-m", "bench.core.gpu_parts", "threads"), 30),
     Part("laws of transfers", (*PYTEST, "-n", "4", *LAWS_OF_TRANSFERS), 60, law=True),
     Part("laws of models", (*PYTEST, "-n", "4", *LAWS_OF_MODELS), 90, law=True),
-    Part("mlp", ("-m", "bench.core.gpu_parts", "mlp"), 50),
-    Part("gpt", ("-m", "bench.core.gpu_parts", "gpt"), 80),
-    Part("losses", ("-m", "bench.core.gpu_parts", "training"), 60),
-    Part("4 processes", ("-m", "bench.core.gpu_parts", "processes"), 50, 4),
+    Part("mlp", ("-m", "bench.core.gpu_parts", "mlp"), 40),
+    Part("losses", ("-m", "bench.core.gpu_parts", "training"), 50),
+    Part("4 processes", ("-m", "bench.core.gpu_parts", "processes"), 40, 4),
     Part(
         "memcheck",
         SMALL,
-        90,
+        70,
         tool=("compute-sanitizer", "--tool", "memcheck", "--error-exitcode", "9"),
         law=True,
     ),
     Part(
         "racecheck",
         SMALL,
-        90,
+        70,
         tool=("compute-sanitizer", "--tool", "racecheck", "--error-exitcode", "9"),
         law=True,
     ),
-    Part("2 processes with MPS", ("-m", "bench.core.gpu_parts", "processes"), 50, 2, tool=(MPS,)),
-    Part("more laws", (*PYTEST, "-n", "4", "-k", "device", *MORE_LAWS), 90, law=True),
+    Part("2 processes with MPS", ("-m", "bench.core.gpu_parts", "processes"), 40, 2, tool=(MPS,)),
+    Part("more laws", (*PYTEST, "-n", "4", "-k", "device", *MORE_LAWS), 80, law=True),
 )
 """Most valuable first, since --minutes may leave no time for the last ones."""
+
+PARTS = (*FIRST_PARTS, *LATER_PARTS)
+
+
+def user_programs(folder: Path, ranks: int) -> list[Part]:
+    """Return a part for each Python file of a folder, except helpers, whose names begin with _."""
+    parts = []
+    for path in sorted(folder.resolve().glob("[!_]*.py")):
+        imports_torch = re.search(rb"^\s*(import|from) torch\b", path.read_bytes(), re.MULTILINE)
+        package = "torch" if imports_torch else ""
+        command = "-u", str(path)  # unbuffered, so that a program that hangs shows how far it got
+        parts.append(Part(path.name, command, USER_PROGRAM_S, ranks, law=True, package=package))
+    return parts
 
 
 def main() -> int:
@@ -143,7 +184,11 @@ def main() -> int:
     parser.add_argument(
         "--rehearse", action="store_true", help="on the simulated GPU of tests/standin, in small"
     )
-    parser.add_argument("--only", choices=[part.name for part in PARTS], help="a part's name")
+    parser.add_argument("--only", default="*", help="a part's name, or a pattern such as 'laws*'")
+    parser.add_argument("--programs", type=Path, help="a folder of further programs to run")
+    parser.add_argument(
+        "--program-ranks", type=int, default=0, help="start them by mpirun on so many ranks"
+    )
     parser.add_argument("--minutes", type=float, help="the time budget: 30, or 60 for a rehearsal")
     parser.add_argument(
         "--since",
@@ -158,9 +203,20 @@ def main() -> int:
         help="the folder of gpu.md and gpu.json",
     )
     arguments = parser.parse_args()
-    chosen = [part for part in PARTS if arguments.only in (None, part.name)]
+    programs = []
+    if arguments.programs:
+        programs = user_programs(arguments.programs, arguments.program_ranks)
+        if not programs:
+            parser.error(f"expected a folder with Python files, got {arguments.programs}")
+    parts = [*FIRST_PARTS, *programs, *LATER_PARTS]
+    chosen = [part for part in parts if fnmatchcase(part.name, arguments.only)]
+    if not chosen:
+        names = ", ".join(part.name for part in parts)
+        parser.error(f"expected one of the parts {names}; got {arguments.only!r}")
     # A first rehearsal compiles each kernel for the CPU.
-    budget_s = 60 * arguments.minutes if arguments.minutes else WHOLE_S * (1 + arguments.rehearse)
+    budget_s = WHOLE_S * (1 + arguments.rehearse) + len(programs) * (USER_PROGRAM_S + END_S)
+    if arguments.minutes:
+        budget_s = 60 * arguments.minutes
     return check(chosen, arguments.since, arguments.rehearse, arguments.to, budget_s)
 
 
@@ -219,6 +275,9 @@ def run(part: Part, limit_s: float, rehearse: bool) -> tuple[list[dict[str, Any]
             env |= gpu_rehearsal.variables(with_torch=part.package == "torch")
         except pytest.skip.Exception as skipped:
             return [note_row(f"{NOT_TRIED}{skipped}")], True
+    if part.as_hosts:
+        command = [*OWN_HOST_ID, *command]
+        env |= AS_HOSTS | (gpu_rehearsal.AS_HOSTS if rehearse else {})
     if part.ranks:
         command = [MPIRUN, "-n", str(part.ranks), *command]
     with contextlib.ExitStack() as stack:
@@ -233,11 +292,13 @@ def run(part: Part, limit_s: float, rehearse: bool) -> tuple[list[dict[str, Any]
     all_good = all(row["good"] is not False for row in part_rows)
     if code is None and limit_s < part.limit_s:
         return [*part_rows, note_row(f"{NOT_TRIED}no time was left for the rest")], all_good
+    last = next((line for line in reversed(text.splitlines()) if line.strip()), "")
     if code is None:
         part_rows.append(note_row(f"ended after {limit_s:.0f} s, its limit"))
     elif code:
-        last = next((line for line in reversed(text.splitlines()) if line.strip()), "")
         part_rows.append(note_row(f"ended with exit code {code}: {last[:300]}"))
+    elif not part_rows:
+        part_rows.append(note_row(last[:300] or "ended with exit code 0") | {"good": True})
     if code != 0:
         print(text[-4000:], file=sys.stderr)
     return part_rows, code == 0 and all_good

@@ -2,7 +2,7 @@
 
     mpirun -n 2 hpcai torch bench/core/gpu_hook.py
 
-Ranks that share a GPU take Gloo, since NCCL refuses them.
+Ranks that share a GPU take Gloo, since NCCL refuses them, unless each has its own NCCL_HOSTID.
 """
 
 from __future__ import annotations
@@ -67,10 +67,10 @@ def rows(comm: Communicator) -> Iterator[Row]:
     count = torch.cuda.device_count()
     gpu = torch.device("cuda", int(os.environ["LOCAL_RANK"]) % count)
     torch.cuda.set_device(gpu)
-    shares_gpu = count < comm.size
-    if shares_gpu:
+    needs_gloo = count < comm.size and "NCCL_HOSTID" not in os.environ
+    if needs_gloo:
         yield Row("NCCL", f"{NOT_TRIED}it needs {comm.size} GPUs, and this node has {count}")
-    dist.init_process_group("gloo" if shares_gpu else "nccl")
+    dist.init_process_group("gloo" if needs_gloo else "nccl")
     for codec in ERRORS:
         yield compared(comm, codec, gpu)
     dist.destroy_process_group()

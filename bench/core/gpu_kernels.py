@@ -1,9 +1,10 @@
-"""Bandwidths of the CUDA kernels, each relative to a device copy measured at the same time."""
+"""Bandwidths of the kernels that collectives launch, each relative to a device copy beside it."""
 
 from __future__ import annotations
 
 import statistics
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -13,7 +14,8 @@ from hpcai.comm.communicator import Communicator
 from hpcai.common.xp import bfloat16
 from hpcai.compress import random_k
 from hpcai.compress.top_k import largest
-from hpcai.ops.gpu.collective_launches import fold_pair, fold_ranks
+from hpcai.ops import wire
+from hpcai.ops.gpu import collective_launches as launches
 from hpcai.ops.gpu.copy_launches import copy_arrays
 from hpcai.reduce.reducers.power_sgd import power_sgd
 
@@ -28,6 +30,9 @@ ELEMENTS = 64 << 20
 
 FEW = 2000
 """Elements of an array with --small."""
+
+RANKS = 4
+"""The arrays that the kernels of a node work on. Here all lie on one GPU."""
 
 Call = Callable[[], object]
 
@@ -49,12 +54,12 @@ class Kernel(NamedTuple):
 
     Attributes:
         nbytes: the bytes moved per element.
-        target: the share of a copy's bandwidth to reach.
+        target: the share of a copy's bandwidth to reach; None if a link limits the kernel.
         prepare: returns a call on n elements.
     """
 
     nbytes: float
-    target: float
+    target: float | None
     prepare: Callable[[Any, int], Call]
 
 
@@ -97,67 +102,65 @@ def normal(xp: Any, n: int) -> Any:
     return xp.asarray(block)[xp.arange(n) % block.size]
 
 
-def _half(xp: Any, n: int) -> Any:
-    return ops.cast_into(xp.empty(n, bfloat16), normal(xp, n))
+def _call(xp: Any, launch: launches.Launch, *arrays: Any) -> Call:
+    """Return the call of a launch. It keeps the arrays alive, since a launch has only addresses."""
+
+    def call(_kept: object = arrays) -> None:
+        launch.run(xp)
+
+    return call
 
 
-def _encoding(form: str) -> Callable[[Any, int], Call]:
-    def prepare(xp: Any, n: int) -> Call:
-        scales = xp.empty(ops.block_count(n), np.float32)
-        packed = xp.empty(ops.packed_bytes(n, form), np.uint8)
-        x = normal(xp, n)
-        residual = xp.zeros(n, np.float32)
-        return lambda: ops.encode_blocks_into(scales, packed, x, form, residual)
+def _coding(direction: str, form: str, terms: int, xp: Any, n: int) -> Call:
+    """Return a step of a compressed schedule. terms: 1 if it reads another node's records."""
+    blocks = ops.block_count(n)
+    x = normal(xp, n)
+    residual = xp.zeros(n, np.float32)
+    received, sent = (xp.empty(blocks * wire.record_bytes(form), np.uint8) for _ in range(2))
+    tables = [xp.asarray(wire.table(np.array([[0, 0, 0, n]]), offsets)) for offsets in ([], [0])]
 
-    return prepare
+    def code(direction: str, table: Any, out: Any) -> launches.Launch:
+        key, divisor = np.uint32(0), 1
+        rest = (residual.data.ptr, out.data.ptr, key) if direction == "encode" else (divisor,)
+        places = table.data.ptr, blocks, received.data.ptr, x.data.ptr
+        return launches.code_wire(direction, form, *places, *rest)
 
-
-def _decoding(xp: Any, n: int) -> Call:
-    scales = xp.ones(ops.block_count(n), np.float32)
-    packed = xp.ones(ops.packed_bytes(n, "int8"), np.uint8)
-    acc = xp.zeros(n, np.float32)
-    return lambda: ops.add_blocks_into(acc, scales, packed, "int8", 0.5)
-
-
-def _folding(xp: Any, n: int) -> Call:
-    acc = xp.zeros(n, np.float32)
-    x = _half(xp, n)
-    return lambda: ops.fold_into(acc, x, "sum")
+    code("encode", tables[0], received).run(xp)
+    return _call(xp, code(direction, tables[terms], sent), x, residual, received, sent, tables)
 
 
-def _folding_ranks(xp: Any, n: int) -> Call:
-    sources = [xp.ones(n, np.float32) for _ in range(4)]
-    bases = xp.asarray(np.array([x.data.ptr for x in sources], np.uint64))
-    return lambda: fold_ranks(
-        bases.data.ptr, 4, range(1), 0, sources[0].nbytes, sources[0].dtype, "sum", 1
-    ).run(xp)
+def _on_node(kind: str, all_blocks: bool, xp: Any, n: int) -> Call:
+    """Return a rank's kernel of an "allreduce" or an "allgather" within a node.
+
+    Collectives launch few blocks, which suffice for a link. Only all blocks can match a copy.
+    """
+    arrays = [xp.ones(n, np.float32) for _ in range(RANKS)]
+    bases = xp.asarray(np.array([x.data.ptr for x in arrays], np.uint64))
+    nbytes, dtype = arrays[0].nbytes, arrays[0].dtype
+    if kind == "allreduce":
+        to_all = range(RANKS)
+        launch = launches.fold_ranks(bases.data.ptr, RANKS, to_all, 0, nbytes, dtype, "sum", RANKS)
+    else:
+        launch = launches.spread(bases.data.ptr, RANKS, 0, 0, nbytes)
+    if all_blocks:
+        launch = launch._replace(threads=nbytes // launches.WORD_BYTES)
+    return _call(xp, launch, arrays, bases)
 
 
 def _folding_pair(xp: Any, n: int) -> Call:
     local = normal(xp, n)
     received = normal(xp, n)
-    return lambda: fold_pair(
-        local.data.ptr,
-        local.data.ptr,
-        received.data.ptr,
-        local.nbytes,
-        local.dtype,
-        "sum",
-        1,
-    ).run(xp)
+    places = local.data.ptr, local.data.ptr, received.data.ptr
+    launch = launches.fold_pair(*places, local.nbytes, local.dtype, "sum", 1)
+    return _call(xp, launch, local, received)
 
 
-def _hop_of_lanes(xp: Any, n: int) -> Call:
-    acc = xp.zeros(n // 4, np.int32)
-    x = xp.ones(n // 4, np.int32)
-    return lambda: ops.fold_into(acc, x, "sum")
-
-
-def _casting(xp: Any, n: int) -> Call:
-    out = xp.empty(n, bfloat16)
-    x = normal(xp, n)
-    residual = xp.zeros(n, np.float32)
-    return lambda: ops.cast_keeping_into(out, x, residual)
+def _casting(way: str, xp: Any, n: int) -> Call:
+    wide = normal(xp, n)
+    narrow = xp.zeros(n, np.uint16)
+    out, source = (wide, narrow) if way == "widen" else (narrow, wide)
+    launch = launches.cast(out.data.ptr, source.data.ptr, n, way, np.dtype(bfloat16))
+    return _call(xp, launch, out, source)
 
 
 def _packing(xp: Any, n: int) -> Call:
@@ -181,19 +184,29 @@ def _random(xp: Any, n: int) -> Call:
     return lambda: keep(x, residual, 0)
 
 
+def _wire_kernels(form: str) -> dict[str, Kernel]:
+    record = wire.record_bytes(form) / ops.BLOCK
+    encoding = 12 + record  # reads x, and reads and writes the residual
+    return {
+        f"{form} encode": Kernel(encoding, 0.9, partial(_coding, "encode", form, 0)),
+        f"{form} add + encode": Kernel(encoding + record, 0.9, partial(_coding, "encode", form, 1)),
+        f"{form} decode": Kernel(4 + record, 0.9, partial(_coding, "decode", form, 1)),
+    }
+
+
 KERNELS = {
-    "fold: f32 += bf16": Kernel(10, 0.9, _folding),
-    "fold of 4 ranks' arrays": Kernel(20, 0.9, _folding_ranks),
+    "fold of 4 ranks, as launched": Kernel(8 * RANKS, None, partial(_on_node, "allreduce", False)),
+    "fold of 4 ranks, all blocks": Kernel(8 * RANKS, 0.9, partial(_on_node, "allreduce", True)),
+    "spread to 3 ranks, as launched": Kernel(
+        4 * RANKS, None, partial(_on_node, "allgather", False)
+    ),
+    "spread to 3 ranks, all blocks": Kernel(4 * RANKS, 0.9, partial(_on_node, "allgather", True)),
     "ring's fold: f32 = f32 + f32": Kernel(12, 0.9, _folding_pair),
+    "bf16 to f32": Kernel(6, 0.9, partial(_casting, "widen")),
+    "f32 to bf16": Kernel(6, 0.9, partial(_casting, "narrow")),
     "pack of 8 arrays": Kernel(8, 0.9, _packing),
-    "bf16 + error feedback": Kernel(14, 0.9, _casting),
-    "int8 + error feedback": Kernel(13, 0.9, _encoding("int8")),
-    "int8 decode + accumulate": Kernel(9, 0.9, _decoding),
-    "int4 + error feedback": Kernel(12.5, 0.85, _encoding("int4")),
-    "fp8 + error feedback": Kernel(13, 0.9, _encoding("fp8")),
-    "sign + error feedback": Kernel(12.1, 0.9, _encoding("sign")),
+    **{name: kernel for form in wire.FORMATS for name, kernel in _wire_kernels(form).items()},
     "top-k, exact": Kernel(24, 0.7, _largest),
-    "int8 sums of lanes": Kernel(3, 0.9, _hop_of_lanes),
     "random-k": Kernel(12, 0.9, _random),
 }
 
@@ -215,12 +228,10 @@ def _row(name: str, kernel: Kernel, xp: Any, n: int, turns: int) -> Row:
     copied = copy_rate(xp, 4 * n, turns)
     rate = n * kernel.nbytes / seconds(xp, [kernel.prepare(xp, n) for _ in range(BUFFERS)], turns)
     share = rate / copied
-    return Row(
-        name,
-        f"{rate / 1e9:,.0f} GB/s, {share:.0%} of a copy",
-        f"{kernel.target:.0%}",
-        share >= kernel.target,
-    )
+    measured = f"{rate / 1e9:,.0f} GB/s, {share:.0%} of a copy"
+    if kernel.target is None:
+        return Row(name, measured)
+    return Row(name, measured, f"{kernel.target:.0%}", share >= kernel.target)
 
 
 def _power_sgd(comm: Communicator) -> Callable[[Any, int], Call]:

@@ -167,11 +167,17 @@ def losses(comm: Communicator, options: Sequence[str]) -> list[float]:
 
 
 def steps(model: str, comm: Communicator, xp: Any, small: bool) -> Iterator[Row]:
-    """Time of a step beside that of PyTorch on the same GPU, eager and compiled."""
+    """Time of a step beside that of PyTorch on the same GPU, eager and compiled.
+
+    All sides have the same dtype: bf16 for a gpt, where the GPU has tensor cores for it.
+    """
     from bench.training import step
 
     more = ("--hidden", "16", *LITTLE, "--blocks", "2", "--steps", "1") if small else ()
-    arguments = step.parser().parse_args(["--model", model, "--device", "cuda", *more])
+    has_bf16 = int(xp.cuda.Device().compute_capability) >= AMPERE and not device.bf16_problem()
+    dtype = "bf16" if model == "gpt" and has_bf16 else "f32"
+    flags = "--model", model, "--device", "cuda", "--dtype", dtype
+    arguments = step.parser().parse_args([*flags, *more])
     try:
         times, _ = step.compared(arguments, comm)
     except (Exception, SystemExit) as error:  # of a compiler that is not there, say
@@ -184,12 +190,11 @@ def steps(model: str, comm: Communicator, xp: Any, small: bool) -> Iterator[Row]
     for name, seconds in times.items():
         measured = f"{1e3 * np.median(seconds):.2f} ms"
         if name == "hpcai":
-            yield Row("a step of hpcai", measured)
+            yield Row(f"a step of hpcai in {dtype}", measured)
         else:
             ratio = median_ratio(seconds, times["hpcai"])
-            yield Row(
-                f"a step of {name}", f"{measured}, {ratio:.2f} of hpcai's time", "1.0", ratio >= 1
-            )
+            measured += f", {ratio:.2f} of hpcai's time"
+            yield Row(f"a step of {name} in {dtype}", measured, "1.0", ratio >= 1)
 
 
 def against_cudnn(comm: Communicator, xp: Any, small: bool) -> Iterator[Row]:

@@ -15,6 +15,9 @@ from typing import Any
 ROOT = Path(__file__).parents[2]
 DOCTOR_PARTS = ("C++ kernels", "CUDA kernels", "cuDNN")
 
+AS_HOSTS = {"STANDIN_DEVICES": "2"}
+"""The simulated NCCL ignores NCCL_HOSTID, so its ranks need a GPU each."""
+
 
 def shortened(command: Sequence[str]) -> list[str]:
     """Return the arguments for Python with which a part is rehearsed."""
@@ -23,7 +26,7 @@ def shortened(command: Sequence[str]) -> list[str]:
         module = __name__
     elif module == "pytest":
         options += ["-n", "0", "-p", __name__]
-    elif module == "bench.core.gpu_parts":
+    elif module in ("bench.core.gpu_parts", "bench.core.gpu_programs"):
         options.append("--small")
     return [flag, module, *options]
 

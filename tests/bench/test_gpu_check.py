@@ -7,9 +7,9 @@ import time
 
 import pytest
 
-from bench.core import gpu_check, gpu_kernels, gpu_parts, gpu_rehearsal
+from bench.core import gpu_check, gpu_kernels, gpu_parts, gpu_programs, gpu_rehearsal
 from hpcai.comm import threads
-from hpcai.ops import native
+from hpcai.ops import native, wire
 from tests.support import device, torch_cuda
 from tests.support.command import needs_mpirun, pretend
 
@@ -41,6 +41,19 @@ def test_a_part_gives_its_rows(name, monkeypatch):
     )
     assert len(rows) == ROWS[name]
     assert all(row.what and row.measured and "nan" not in row.measured for row in rows), rows
+
+
+def test_the_kernel_table_launches_the_kernels_of_collectives():
+    xp = device.library("cupy")
+    launched = set()
+    for kernel in gpu_kernels.KERNELS.values():
+        timed = kernel.prepare(xp, gpu_kernels.FEW)
+        with device.calls() as calls:
+            timed()
+        xp.cuda.Device().synchronize()
+        launched |= {call.name for call in calls if call.kind == "kernel"}
+    coding = {f"{way}_wire_{form}" for way in ("encode", "decode") for form in wire.FORMATS}
+    assert launched >= {*coding, "fold_ranks_f32", "fold_pair_f32", "spread"}
 
 
 def checked(name, folder):
@@ -101,6 +114,7 @@ def test_a_part_that_fails_is_a_row_and_the_next_one_runs(program, tmp_path):
 
 def test_the_limits_fit_the_budget():
     assert sum(part.limit_s + gpu_check.END_S for part in PARTS.values()) <= gpu_check.WHOLE_S
+    assert sum(part.limit_s for part in gpu_check.FIRST_PARTS) <= 5 * 60
 
 
 def test_laws_that_were_not_tried_are_listed_and_no_failure(tmp_path):
@@ -147,6 +161,67 @@ def test_ddp_runs_with_the_hook(tmp_path, monkeypatch, gpus, backend):
     code, table = checked("DDP with the hook", tmp_path)
     assert (code, table.count(f"over {backend}")) == (0, 2), table
     assert ("## Not tried" in table) == (gpus == 1)
+
+
+@needs_mpirun
+@pytest.mark.parametrize(
+    "name, programs", [("cupy programs", 5), ("NCCL by sockets", 5), ("PyTorch programs", 3)]
+)
+def test_the_programs_pass(tmp_path, name, programs):
+    if PARTS[name].package == "torch":
+        torch_cuda.environment()  # skips the test where PyTorch cannot be simulated
+    code, table = checked(name, tmp_path)
+    assert (code, table.count("| yes |")) == (0, programs), table
+
+
+@pytest.mark.parametrize("error", [1, float("nan")])
+def test_a_program_with_a_wrong_result_on_one_rank_fails(error):
+    xp = device.library("cupy")
+
+    def program(rank):
+        yield rank.late_values(0) + (error if rank.comm.rank else 0), expected[rank.comm.rank]
+
+    def rows(comm):
+        programs = {"wrong": gpu_programs.Program(program)}
+        return list(gpu_programs.checked(gpu_programs.Rank(comm, xp, 1), programs))
+
+    expected = [gpu_programs.values(rank, 0) for rank in range(2)]
+    (row,), _ = threads.run(2, rows)
+    assert row.good is False
+
+
+@needs_mpirun
+def test_an_nccl_that_refuses_a_shared_gpu_is_not_tried(tmp_path, monkeypatch):
+    monkeypatch.setattr(gpu_rehearsal, "AS_HOSTS", {"STANDIN_DEVICES": "1"})
+    code, table = checked("NCCL by sockets", tmp_path)
+    assert code == 0, table
+    assert "a GPU for each rank" in table.partition("## Not tried")[2], table
+
+
+@needs_mpirun
+def test_each_rank_gets_its_own_host_id():
+    program = (
+        "import os; row = ROW.replace('b', os.environ['NCCL_HOSTID']); os.write(1, row.encode())"
+    ).replace("ROW", repr(ROW + "\n"))
+    rows, succeeded = gpu_check.run(
+        PARTS["NCCL by sockets"]._replace(command=("-c", program)), 30, True
+    )
+    assert succeeded
+    assert len({row["measured"] for row in rows}) == 2
+
+
+def test_the_programs_of_a_folder_are_parts(tmp_path, monkeypatch):
+    (tmp_path / "_helper.py").write_text("WORD = 'fine'")
+    (tmp_path / "good.py").write_text("import _helper; print(_helper.WORD)")
+    (tmp_path / "wrong.py").write_text("raise SystemExit('wrong sum')")
+    options = "--rehearse", "--programs", tmp_path, "--only", "*.py", "--to", tmp_path
+    monkeypatch.setattr("sys.argv", ["gpu_check", *map(str, options)])
+    assert gpu_check.main() == 1
+    parts = json.loads((tmp_path / "gpu.json").read_text())["parts"]
+    assert {name: row["measured"] for name, (row,) in parts.items()} == {
+        "good.py": "fine",
+        "wrong.py": "ended with exit code 1: wrong sum",
+    }
 
 
 def test_tools_are_put_before_a_part_where_they_are(tmp_path, monkeypatch):
