@@ -2,18 +2,21 @@
 their own streams.
 """
 
+import json
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
+import hpcai
 from hpcai.comm import threads
 from hpcai.common.xp import bfloat16, namespace, to_host
-from hpcai.errors import RankMismatch
+from hpcai.errors import RankMismatch, UsageError
 from hpcai.ops import foreign
 from hpcai.reduce.reducers.codec_table import by_name
 from hpcai.reduce.reducers.policy import by_parts, policy
-from tests.support import device
+from tests.support import device, torch_cuda
+from tests.support.command import needs_mpirun, run
 from tests.support.ops.foreign import WithDlpack
 
 
@@ -189,10 +192,11 @@ def test_an_array_whose_dtype_the_interface_lacks_comes_by_dlpack():
 
 @pytest.mark.slow
 @device.only_standin
-def test_a_view_shows_what_the_arrays_own_stream_has_yet_to_write(monkeypatch):
+@pytest.mark.parametrize("is_named", [True, False])
+def test_a_view_shows_what_the_arrays_own_stream_has_yet_to_write(monkeypatch, is_named):
     """Without a collective, whose first call waits for the GPU anyway."""
     xp = device.library("cupy")
-    own = xp.cuda.Stream(non_blocking=True)
+    own = xp.cuda.Stream(non_blocking=True) if is_named else xp.cuda.Stream.null
     source = xp.asarray(np.ones(4, np.float32))
     memory = xp.asarray(np.zeros(4, np.float32))
     xp.cuda.Device().synchronize()
@@ -201,11 +205,25 @@ def test_a_view_shows_what_the_arrays_own_stream_has_yet_to_write(monkeypatch):
         memory[...] = source
     with (
         xp.cuda.Stream(non_blocking=True),
-        foreign.Borrowed(WithInterface(memory, own)).using() as view,
+        foreign.Borrowed(WithInterface(memory, own if is_named else None)).using() as view,
     ):
         seen = view.get().tolist()
     xp.cuda.Device().synchronize()
     assert seen == [1] * 4
+
+
+@pytest.mark.slow
+@device.only_standin
+@pytest.mark.parametrize("wrap", [WithInterface, WithDlpack])
+def test_an_array_that_names_no_stream_can_be_read_at_once_on_any_stream(monkeypatch, wrap):
+    xp = device.library("cupy")
+    memory = xp.asarray(np.zeros(4, np.float32))
+    xp.cuda.Device().synchronize()
+    monkeypatch.setattr(xp.cuda.machine, "LATE_S", 60)
+    with foreign.Borrowed(wrap(memory)).using() as view:
+        view += 1
+    with xp.cuda.Stream(non_blocking=True):
+        assert memory.get().tolist() == [1] * 4
 
 
 @pytest.mark.slow
@@ -318,3 +336,78 @@ def test_a_cuda_parameter_of_pytorch_is_written_under_no_grad(monkeypatch):
 
     threads.run(2, program)
     assert memory.get().tolist() == [1, 1, 1]
+
+
+def print_outcomes_of_cuda_tensors():
+    """Print each case's result or refusal, on two ranks that are threads."""
+    import torch
+
+    xp = device.library("cupy")
+
+    def ones(dtype=torch.float32):
+        return torch.ones(4, dtype=dtype, device="cuda")
+
+    def freed():
+        x = ones()
+        x.untyped_storage().resize_(0)
+        return x
+
+    def second_mean_of_freed(comm):
+        reducer = hpcai.GradientReducer(comm)
+        reducer.mean([ones(), ones()])
+        reducer.mean([ones(), freed()])  # takes cached views, and borrows only the first
+
+    def on_per_thread_stream(comm):
+        with torch_cuda.held_back(), torch.cuda.stream(torch.cuda.Stream()), xp.cuda.Stream.ptds:
+            return comm.allreduce(ones()[::2]).cpu()  # strided, so that it comes by DLPack
+
+    cases = {
+        "negation": lambda comm: comm.allreduce(torch._neg_view(ones())),
+        "conjugation": lambda comm: comm.allreduce(ones(torch.complex64).conj()),
+        "freed": lambda comm: comm.allreduce(freed()),
+        "freed gradient": second_mean_of_freed,
+        "per-thread stream": lambda comm: on_per_thread_stream(comm).tolist(),
+    }
+
+    def outcome(comm, call):
+        # A prepared call must not let a tensor of the same form pass unchecked.
+        for dtype in (torch.float32, torch.complex64):
+            comm.allreduce(ones(dtype))
+        try:
+            return repr(call(comm))
+        except (TypeError, UsageError) as error:
+            return f"refused: {error}"
+
+    print(json.dumps({name: threads.run(2, outcome, call)[0] for name, call in cases.items()}))
+
+
+@pytest.fixture(scope="module")
+def outcomes():
+    program = f"import {__name__} as tests; tests.print_outcomes_of_cuda_tensors()"
+    code, stdout, stderr = run(1, program=("-c", program), **torch_cuda.environment(devices=1))
+    assert code == 0, stderr
+    return json.loads(stdout)
+
+
+@pytest.mark.slow
+@needs_mpirun
+@device.only_standin
+@pytest.mark.parametrize(
+    "case, words",
+    [
+        ("negation", "is pending"),
+        ("conjugation", "is pending"),
+        ("freed", "its storage has been freed"),
+        ("freed gradient", "its storage has been freed"),
+    ],
+)
+def test_a_cuda_tensor_whose_memory_lacks_its_values_is_refused(outcomes, case, words):
+    assert outcomes[case].startswith("refused")
+    assert words in outcomes[case]
+
+
+@pytest.mark.slow
+@needs_mpirun
+@device.only_standin
+def test_a_cuda_tensor_is_summed_while_cupy_uses_a_per_thread_default_stream(outcomes):
+    assert outcomes["per-thread stream"] == "[2.0, 2.0]"

@@ -4,12 +4,14 @@ about that.
 
 import threading
 import time
+import weakref
 
 import numpy as np
 import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.gpu import peers
+from hpcai.comm.watchdog import streams
 from hpcai.comm.watchdog.background import Background
 from hpcai.errors import StallError
 from tests.support import device
@@ -156,6 +158,61 @@ def test_a_rank_that_ends_ends_the_job():
     assert code != 0
 
 
+QUEUED_AT_EXIT = """
+import atexit, os, sys
+atexit.register(lambda: os.write(1, b"pending " if work.is_pending else b"finished "))  # runs last
+sys.path.insert(0, {standin!r})
+import cupy, hpcai
+{start}
+x = cupy.ones(5, "f4")
+comm.allreduce(x).get()
+comm.allreduce(x)
+work = comm.dispatch.device.executor.last_work
+assert work.is_pending
+"""
+
+STARTS = {
+    "own job": "comm = hpcai.init()",
+    "guest": "from mpi4py import MPI; comm = hpcai.init(MPI.COMM_WORLD)",
+}
+
+
+@needs_mpirun
+@needs_kernels
+@only_standin
+@pytest.mark.parametrize("role", STARTS)
+def test_a_process_waits_at_its_exit_for_queued_work(role):
+    """That work reads the other rank's memory, which goes with that rank's process."""
+    program = QUEUED_AT_EXIT.format(standin=device.STANDIN, start=STARTS[role])
+    code, stdout, stderr = run(2, program=("-c", program), STANDIN_LATE_S="1000")
+    assert code == 0, stderr
+    assert stdout.split() == ["finished"] * 2
+
+
+@only_standin
+def test_memory_is_kept_for_the_default_stream_of_another_thread(monkeypatch):
+    """All per-thread default streams have one handle, but do not wait for each other."""
+    xp = device.library("cupy")
+    monkeypatch.setattr(xp.cuda.machine, "LATE_S", 1000.0)
+    with xp.cuda.Stream.ptds:
+        x = xp.empty(4, np.float32)
+        last_use = streams.LastUse(x)
+
+    def fill(x, last_use):
+        with xp.cuda.Stream.ptds, last_use:
+            x.fill(1)
+
+    thread = threading.Thread(target=fill, args=(x, last_use))
+    thread.start()
+    thread.join()
+    kept = weakref.ref(x)
+    del x, last_use
+    assert kept() is not None
+    xp.cuda.Device().synchronize()
+    streams.run_cleanups()
+    assert kept() is None
+
+
 @only_standin
 def test_a_forgotten_synchronisation_shows(monkeypatch):
     """The stand-in's work is late: who reads without waiting finds what was there before."""
@@ -174,7 +231,6 @@ def test_a_forgotten_synchronisation_shows(monkeypatch):
 def test_a_gpu_that_does_not_end_is_an_error_after_the_limit(monkeypatch):
     xp = device.library("cupy")
     monkeypatch.setenv("STANDIN_FAULTS", "event_lost:1")
-    from hpcai.comm.watchdog import streams
 
     def program(comm):
         comm.transport.timeout_s = 0.05
