@@ -9,10 +9,11 @@ import itertools
 import numpy as np
 import pytest
 
+from hpcai.comm.transport.mpi import reductions
 from hpcai.common.xp import DTYPES, accumulation_dtype
 from hpcai.ops.reference import layers
 from tests.cuda.emulator import CUDA, compiled
-from tests.support.kernels.launched import needs_compiler, placed, shapes
+from tests.support.kernels.launched import intact, needs_compiler, placed, shapes
 from tests.support.ops.native import assert_same, hard
 
 pytestmark = [needs_compiler, pytest.mark.filterwarnings("ignore::RuntimeWarning")]
@@ -53,6 +54,25 @@ def test_fold_pair(kernels, name):
             seed=seed,
         )
         assert_same(out, expected.astype(out.dtype))
+
+
+@pytest.mark.parametrize("op", ["max", "min"])
+@pytest.mark.parametrize("name", ["f32", "f64"])
+def test_floats_go_to_integers_of_the_same_order_and_back(kernels, name, op):
+    dtype = DTYPES[name]
+    integers = f"i{dtype.itemsize}"
+    edges = np.array([np.nan, -np.nan, 0.0, -0.0, np.inf, -np.inf], dtype)
+    # Beside an infinity lie the largest number, and the NaN with the smallest payload.
+    neighbors = (edges[-2:].view(integers) + np.array([[-1], [1]], integers)).view(dtype)
+    for n, offset, grid, block, seed in shapes():
+        values = np.concatenate([edges, *neighbors, hard(name, n, 1)])[:n]
+        x = placed(values.view(integers), offset)
+        arguments = [x, n, np.int32(op == "max")]
+        kernels.launch(f"to_order_{name}", grid, block, arguments, seed=seed)
+        assert_same(x, reductions.of_floats(values, op))
+        kernels.launch(f"from_order_{name}", grid, block, arguments, seed=seed)
+        assert_same(x, np.where(np.isnan(values), dtype.type(np.nan), values).view(integers))
+    assert intact()
 
 
 def test_copy_spans(kernels):

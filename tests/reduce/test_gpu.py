@@ -10,6 +10,7 @@ from unittest import mock
 import numpy as np
 import pytest
 
+import hpcai
 from hpcai.comm import threads
 from hpcai.comm.algorithms import compressed
 from hpcai.comm.algorithms.schedule import Code
@@ -24,6 +25,7 @@ from hpcai.errors import RankMismatch
 from hpcai.ops import wire
 from hpcai.reduce.buckets.bucket import BucketPart, BucketReducer
 from hpcai.reduce.buckets.counting import Counting, SilentRank
+from hpcai.reduce.engine import gradient_means
 from hpcai.reduce.reducers import by_node, combine
 from hpcai.reduce.reducers.codec_table import WITHOUT_RESIDUAL, by_name
 from hpcai.reduce.reducers.combine import by_gather, by_scatter, error_feedback
@@ -374,3 +376,29 @@ def test_power_sgd_changes_its_own_factors_in_place_and_refuses_others(cupy):
     assert reducer.reduce(x, SilentRank(0, 1), state).state[1] is state[1]
     with pytest.raises(ValueError, match="use the reducer's init"):
         reducer.reduce(x, SilentRank(0, 1), state[:1])
+
+
+EXPECTS_PADDING = pytest.mark.xfail(raises=ValueError, reason="the call has the padded lengths")
+
+
+@pytest.mark.parametrize("hosts", ["aa", "ab"])
+@pytest.mark.parametrize(
+    "unpacked",
+    [[100_001], pytest.param([], marks=EXPECTS_PADDING)],
+    ids=["one apart", "all packed"],
+)
+def test_sign_has_the_bits_of_the_cpu_in_a_last_partial_block(cupy, monkeypatch, unpacked, hosts):
+    """A GPU packs longer arrays than a CPU, and padding would count in a block's scale."""
+    monkeypatch.setattr(gradient_means, "MAX_PACKED_ON_GPU", 100_000)
+    sizes = [257, gradient_means.MAX_PACKED_FOR_WIRE + 5, *unpacked]
+
+    def program(comm):
+        rng = np.random.default_rng(comm.rank)
+        on_cpu = [rng.standard_normal(n, np.float32) for n in sizes]
+        on_gpu = device.on(cupy, on_cpu)
+        for gradients in (on_cpu, on_gpu):
+            hpcai.GradientReducer(comm, "sign").mean(gradients)
+        return [np.concatenate(device.off(means)) for means in (on_gpu, on_cpu)]
+
+    for of_gpu, of_cpu in on_nodes(hosts, program):
+        np.testing.assert_array_equal(of_gpu, of_cpu)
