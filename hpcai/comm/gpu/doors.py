@@ -129,16 +129,10 @@ def collective(comm: DeviceComm, call: CallRecord) -> None:
     Its array is contiguous, its GPU is current, and there are several ranks.
     """
     kind, x, op, root, algorithm, _ = call
-    if op in checks.BIT_OPERATIONS or (x.dtype.kind == "c" and op == "prod"):
-        # no kernel has these folds
+    if op and not _has_kernel(x.dtype, op):
         _on_host_copy(comm, call._replace(algorithm="auto" if algorithm == "nccl" else algorithm))
         return
-    if op and _needs_conversion(x.dtype, op):
-        comm.dispatch.agree(call)  # before the array changes
-        if not comm.dispatch.mixes_gpu_and_host:
-            with comm.guard.nested():
-                _reduce_converted(comm, call)
-    elif device := _device_for(comm, call):
+    if device := _device_for(comm, call):
         key = kind, op, root, algorithm, (x.dtype, x.shape), checks.is_fortran(x)
         record = call._replace(x=_template(x), choice=int(root))
         add_actions = functools.partial(routes.add_collective, device, record)
@@ -227,64 +221,35 @@ def _made_plain(device: Device, arrays: Sequence[Any]) -> Iterator[list[Any]]:
     The communicator's GPU is current meanwhile.
     """
     with device.gpu, contextlib.ExitStack() as stack:
-        plain = list(arrays)
-        for i, x in enumerate(arrays):
-            if x is not None and x.data.ptr % x.itemsize:
-                plain[i] = stack.enter_context(_aligned(x))
-            if x is not None and x.data.device_id != device.gpu.id:
-                plain[i] = stack.enter_context(_moved_here(plain[i]))
-        yield plain
+        yield [
+            x
+            if x is None or (x.data.device_id == device.gpu.id and not x.data.ptr % x.itemsize)
+            else stack.enter_context(_copied_here(x))
+            for x in arrays
+        ]
 
 
 @contextlib.contextmanager
-def _aligned(x: Any) -> Iterator[Array]:
-    """Yield a copy at a multiple of its itemsize. cupy's kernels could not read the array."""
+def _copied_here(x: Any) -> Iterator[Array]:
+    """Yield an aligned copy on the current GPU. cupy's kernels could read only the bytes of `x`."""
     xp = namespace(x)
-    with x.device:
-        aligned = xp.empty(x.shape, x.dtype)
-        memory.copy(xp, address(aligned), address(x), x.nbytes)
-    yield aligned
-    with x.device:
-        memory.copy(xp, address(x), address(aligned), x.nbytes)
+    if x.data.device_id != xp.cuda.get_device_id():
+        log.notice_once(
+            f"a communicator works on the GPU of its first array, {xp.cuda.get_device_id()}, so "
+            "arrays on others go through the host, more slowly; give each GPU a comm.split(0)"
+        )
+    raw = xp.ndarray(x.nbytes, np.uint8, x.data)
+    here = xp.asarray(to_host(raw))
+    yield here.view(x.dtype)
+    copy_into(raw, here)
 
 
-@contextlib.contextmanager
-def _moved_here(x: Array) -> Iterator[Array]:
-    """Yield a copy on the current GPU."""
-    xp = namespace(x)
-    log.notice_once(
-        f"a communicator works on the GPU of its first array, {xp.cuda.get_device_id()}, so arrays "
-        "on others go through the host, more slowly; give each GPU a comm.split(0)"
-    )
-    here = xp.asarray(to_host(x))
-    yield here
-    copy_into(x, here)
-
-
-def _needs_conversion(dtype: np.dtype, op: str) -> bool:
-    """Return whether the kernels, which know int32 and int64, cannot reduce these as they are."""
-    is_unsigned_order = dtype.kind == "u" and op in ("max", "min")
-    return dtype.kind in "biu" and (dtype.itemsize < 4 or op == "mean" or is_unsigned_order)
-
-
-def _reduce_converted(comm: DeviceComm, call: CallRecord) -> None:
-    """Reduce integers or bools by calls on int32 or int64."""
-    kind, x, op, _, algorithm, _ = call
-    reduce = functools.partial(comm.collective, kind, root=0, algorithm=algorithm)
-    with _made_plain(device_of(comm, namespace(x)), [checks.flat(x)]) as (flat,):
-        if flat.itemsize < 4 and op == "mean":  # the sum cannot overflow, and rounds toward zero
-            total = reduce(flat.astype(np.int64), op="sum")
-            flat[...] = (total + (total < 0) * (comm.size - 1)) // comm.size
-        elif flat.itemsize < 4:
-            flat[...] = reduce(flat.astype(np.int32), op=op)
-        elif op == "mean":
-            checks.integer_mean_into(flat, comm.size, functools.partial(reduce, op="sum"))
-        else:
-            signed = flat.view(f"i{flat.itemsize}")
-            sign_bit = np.iinfo(signed.dtype).min  # flipping it keeps the order
-            signed ^= sign_bit
-            reduce(signed, op=op)
-            signed ^= sign_bit
+def _has_kernel(dtype: np.dtype, op: str) -> bool:
+    """Return whether the kernels, which know floats, int32 and int64, fold these as they are."""
+    if dtype.kind not in "biu":
+        return not (dtype.kind == "c" and op == "prod")
+    is_signed = dtype.kind == "i"
+    return dtype.itemsize >= 4 and (op in ("sum", "prod") or (is_signed and op in ("max", "min")))
 
 
 def _on_host_copy(comm: DeviceComm, call: CallRecord) -> None:

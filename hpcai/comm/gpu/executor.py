@@ -250,9 +250,7 @@ class GpuExecutor:
     def _raise_failure(self, status: int, kind: str) -> NoReturn:
         """Raise the error of a call that this rank has left half-way."""
         dispatch = self._dispatch
-        self._xp.cuda.runtime.check_status(
-            self.native.cuda_error
-        )  # the driver's codes are the same
+        self._xp.cuda.runtime.check_status(self.native.cuda_error)  # the driver's codes are equal
         if self.native.nccl_error:
             raise self._xp.cuda.nccl.NcclError(self.native.nccl_error)
         if status == node.STALLED and self.native.awaited_event:

@@ -45,10 +45,12 @@ OPERATIONS = {"sum": 0, "prod": 1, "max": 2, "min": 3, "mean": 4}
 
 MIN_START_S = 120.0
 
-FUNCTIONS = (
-    *("ncclAllReduce", "ncclReduceScatter", "ncclAllGather"),
-    *("ncclGroupStart", "ncclGroupEnd", "ncclSend", "ncclRecv"),
-)
+COLLECTIVES = {
+    "allreduce": "ncclAllReduce",
+    "reduce_scatter": "ncclReduceScatter",
+    "allgather": "ncclAllGather",
+}
+FUNCTIONS = *COLLECTIVES.values(), "ncclGroupStart", "ncclGroupEnd", "ncclSend", "ncclRecv"
 
 SITE_ROOTS = ("NCCL_HOME", "NCCL_ROOT", "NCCL_DIR", "EBROOTNCCL")
 """The variables by which sites' modules name their installation."""
@@ -124,9 +126,8 @@ class Nccl:
             (to, start, nbytes), *more = spans.tolist()
             if cast and not more:
                 count = nbytes // (2 if cast == "widen" else 4)
-                actions.launch(
-                    kernels.cast(out.address + to, source.address + start, count, cast, dtype)
-                )
+                ends = out.address + to, source.address + start
+                actions.launch(kernels.cast(*ends, count, cast, dtype))
                 return
             places = actions.table(spans), len(spans), out.address, source.address
             actions.launch(kernels.copy_spans(*places, sent_bytes // parts, cast, dtype))
@@ -156,9 +157,8 @@ class Nccl:
         elif op in ("max", "min") and dtype.kind == "f":
             # NCCL leaves the result for NaN and signed zeros undefined.
             actions.launch(kernels.order("to", x.address, nbytes, dtype, op))
-            self.carrier.add_collective(
-                actions, kind, x, nbytes, np.dtype(f"i{dtype.itemsize}"), op
-            )
+            integers = np.dtype(f"i{dtype.itemsize}")
+            self.carrier.add_collective(actions, kind, x, nbytes, integers, op)
             actions.launch(kernels.order("from", x.address, nbytes, dtype, op))
         else:
             # NCCL's own mean scales each term first, which rounds more often.
@@ -189,12 +189,12 @@ class Nccl:
             ]
             copied = [pair for pair in zip(messages, aligned, strict=True) if pair[0] != pair[1]]
             for one, copy in copied:
-                actions.copy(copy.buffer.address, one.buffer.address, one.nbytes * one.is_sent)
+                if one.is_sent:
+                    actions.copy(copy.buffer.address, one.buffer.address, one.nbytes)
             self.carrier.add_exchange(actions, aligned)
             for one, copy in copied:
-                actions.copy(
-                    one.buffer.address, copy.buffer.address, one.nbytes * (not one.is_sent)
-                )
+                if not one.is_sent:
+                    actions.copy(one.buffer.address, copy.buffer.address, one.nbytes)
 
 
 class BorrowedCarrier:
@@ -222,9 +222,8 @@ class BorrowedCarrier:
             sends: list[Any] = []
             receives: list[Any] = []
             for one, address in zip(messages, addresses, strict=True):
-                (sends if one.is_sent else receives).append(
-                    (self._bytes_at(address, one.nbytes), one.peer)
-                )
+                message = self._bytes_at(address, one.nbytes), one.peer
+                (sends if one.is_sent else receives).append(message)
             self._carrier.exchange(sends, receives)
 
         actions.may_block = True
@@ -346,13 +345,10 @@ class OwnCarrier:
         """Append an all-reduce, a reduce-scatter or an all-gather in place, on equal chunks."""
         chunk_bytes = nbytes if kind == "allreduce" else nbytes // self._size
         chunk = x.address + (0 if kind == "allreduce" else chunk_bytes * self._rank)
+        function = self._functions[COLLECTIVES[kind]]
         if kind == "allgather":
-            function = self._functions["ncclAllGather"]
             actions.add("NCCL_ALLGATHER", function, self.comm.comm, chunk, x.address, chunk_bytes)
         else:
-            function = self._functions[
-                "ncclAllReduce" if kind == "allreduce" else "ncclReduceScatter"
-            ]
             how = chunk_bytes // dtype.itemsize, TYPES[dtype.name], OPERATIONS[op]
             actions.add("NCCL_REDUCE", function, self.comm.comm, x.address, chunk, *how)
         self._take_turn(actions)
@@ -362,12 +358,8 @@ class OwnCarrier:
         functions = self._functions
         operands = [functions["ncclGroupStart"], functions["ncclGroupEnd"], self.comm.comm]
         for buffer, nbytes, peer, is_sent in messages:
-            operands += (
-                functions["ncclSend" if is_sent else "ncclRecv"],
-                buffer.address,
-                nbytes,
-                peer,
-            )
+            function = functions["ncclSend" if is_sent else "ncclRecv"]
+            operands += function, buffer.address, nbytes, peer
         actions.add("NCCL_GROUP", *operands)
         self._take_turn(actions)
 

@@ -84,12 +84,13 @@ class _Query:
 class GpuBlock(NamedTuple):
     """One allocation of `stride` bytes per rank, with each part's address in this process.
 
-    bases: the same, for kernels.
+    bases: the same, for kernels. mapped: those that CUDA IPC has opened.
     """
 
     addresses: Sequence[int]
     stride: int
     bases: Any
+    mapped: Sequence[int]
 
     @property
     def table(self) -> int:
@@ -155,23 +156,11 @@ class Peers:
         self.ready = RankEvents(transport, xp, self.one_process)
         self.finished = RankEvents(transport, xp, self.one_process)
         self.pool = BlockPool(transport, self._allocate, self._give_back)
-        self._mapped = set[int]()
-        self._allocated = set[int]()
         self._segments: GpuBlock | None = None
         self._asked_segments = False
         events = [] if self.one_process else [*self.ready.others, *self.finished.others]
-        kept = self.pool.blocks, self.ready.own, self.finished.own
-        leave = partial(
-            _release,
-            self.cuda,
-            board,
-            transport.rank,
-            events,
-            self._mapped,
-            self._allocated,
-            last_event,
-            kept,
-        )
+        in_use = last_event, self.pool.blocks, events, (self.ready.own, self.finished.own)
+        leave = partial(_release, self.cuda, board[0], transport.rank, *in_use)
         weakref.finalize(self, streams.defer_cleanup, leave).atexit = False
         self.refusal = ""
 
@@ -283,30 +272,22 @@ class Peers:
                         mapped.append(self.cuda.ipcOpenMemHandle(handle))
                 addresses = [*mapped[:this_rank], *allocated, *mapped[this_rank:]]
             bases = constant(np.array(addresses, np.uint64), self.xp)
-            return GpuBlock(addresses, stride, bases)
+            return GpuBlock(addresses, stride, bases, mapped)
 
         try:
             handles = self.transport.exchange(run_on_all(self.transport, allocate))
-            block = run_on_all(self.transport, partial(map_peers, handles))
+            return run_on_all(self.transport, partial(map_peers, handles))
         except GpuSetupError as error:
             self.refusal = str(error)
             self._free(mapped, allocated)
             return None
-        self._mapped.update(mapped)
-        self._allocated.update(allocated)
-        return block
 
     def _give_back(self, numbers: Sequence[int]) -> None:
         """Unmap and free the blocks with these numbers. Collective."""
         # The last collective may still use these blocks.
         streams.synchronize(self._last_event, self.transport, "its last collective")
-        addresses = [
-            address for number in numbers for address in self.pool.blocks[number].addresses
-        ]
-        self._free(
-            [address for address in addresses if address in self._mapped],
-            [address for address in addresses if address in self._allocated],
-        )
+        for block in map(self.pool.blocks.__getitem__, numbers):
+            self._free(block.mapped, [block.addresses[self.transport.rank]])
 
     def _free(self, mapped: Sequence[int], allocated: Sequence[int]) -> None:
         """Unmap the others' memory, and free this rank's when all have unmapped it. Collective."""
@@ -315,8 +296,6 @@ class Peers:
         self.transport.exchange(None)  # a barrier
         for address in allocated:
             self.cuda.free(address)
-        self._mapped.difference_update(mapped)
-        self._allocated.difference_update(allocated)
 
 
 class _GpuArrayOwner:
@@ -328,12 +307,11 @@ class _GpuArrayOwner:
 
 def _release(
     cuda: Any,
-    board: Array,
+    has_unmapped: Array,
     rank: int,
-    events: list[int],
-    mapped: set[int],
-    allocated: set[int],
     last_event: Any,
+    blocks: dict[int, GpuBlock],
+    events: list[int],
     kept: object,
 ) -> bool:
     """Unmap the peers' memory of a collected communicator, and free its own.
@@ -341,23 +319,24 @@ def _release(
     Return False while any rank may still use it.
 
     Args:
-        last_event: follows this rank's last kernel on the peers' memory, and its last wait for
-            their events.
-        kept: lives until then. Kernels read the blocks' tables, and a wait for a destroyed event is
-            undefined.
+        has_unmapped: a flag for each rank, in shared memory.
+        last_event: follows this rank's last kernel on the blocks, and its last wait for the other
+            ranks' `events`.
+        kept: this rank's events. A wait for a destroyed event is undefined.
     """
     if not last_event.done:
         return False
-    while events:
-        cuda.eventDestroy(events.pop())
-    while mapped:
-        cuda.ipcCloseMemHandle(mapped.pop())
-    has_unmapped = board[0]  # a flag for each rank
-    has_unmapped[rank] = 1
+    if not has_unmapped[rank]:
+        for event in events:
+            cuda.eventDestroy(event)
+        for block in blocks.values():
+            for address in block.mapped:
+                cuda.ipcCloseMemHandle(address)
+        has_unmapped[rank] = 1
     if not has_unmapped.all():
         return False
-    while allocated:
-        cuda.free(allocated.pop())
+    for block in blocks.values():
+        cuda.free(block.addresses[rank])
     return True
 
 

@@ -41,9 +41,10 @@ enum ActionKind : int { HPCAI_GPU_ACTIONS(HPCAI_MEMBER) };
     EACH(STAGING_EVENT)
 enum Value : int { HPCAI_GPU_VALUES(HPCAI_MEMBER) kValues };
 
-constexpr int kArrayValues =
-    3;                          // its address; if it is symmetric, its block's bases and its offset
-constexpr int kAlignment = 16;  // a placement has each address modulo this, plus this if symmetric
+// An array's values: its address; and if it is symmetric, its block's bases and its offset there.
+constexpr int kArrayValues = 3;
+// A placement has each address modulo this, plus this if the array is symmetric.
+constexpr int kAlignment = 16;
 
 void add_replay(nanobind::module_& module);
 
