@@ -415,4 +415,4 @@ def test_citations_and_the_changelog_have_the_version_of_the_code():
     version = hpcai.__version__
     assert f"\nversion: {version}\n" in (pages.ROOT / "CITATION.cff").read_text()
     assert f"version = {{{version}}}" in (pages.DOCS / "versions.md").read_text()
-    assert re.search(r"^## (.*)", (pages.ROOT / "CHANGELOG.md").read_text(), re.M)[1] == version
+    assert re.search(r"^## (\d.*)", (pages.ROOT / "CHANGELOG.md").read_text(), re.M)[1] == version

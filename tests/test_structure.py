@@ -189,7 +189,7 @@ def test_no_file_of_comm_uses_private_members_of_another_object(modules):
         "_current_exceptions",
         "_sizeof",
     }
-    of_libraries |= {"_ctypes", "_handle"}
+    of_libraries |= {"_ctypes", "_handle", "_C", "_cuda_getCurrentRawStream"}
     for name, tree in modules.items():
         if ".comm." in name:
             used = set(structure.foreign_private_members(tree))

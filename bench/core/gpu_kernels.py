@@ -102,7 +102,7 @@ def normal(xp: Any, n: int) -> Any:
     return xp.asarray(block)[xp.arange(n) % block.size]
 
 
-def _call(xp: Any, launch: launches.Launch, *arrays: Any) -> Call:
+def _call(xp: Any, launch: launches.KernelCall, *arrays: Any) -> Call:
     """Return the call of a launch. It keeps the arrays alive, since a launch has only addresses."""
 
     def call(_kept: object = arrays) -> None:
@@ -119,7 +119,7 @@ def _coding(direction: str, form: str, terms: int, xp: Any, n: int) -> Call:
     received, sent = (xp.empty(blocks * wire.record_bytes(form), np.uint8) for _ in range(2))
     tables = [xp.asarray(wire.table(np.array([[0, 0, 0, n]]), offsets)) for offsets in ([], [0])]
 
-    def code(direction: str, table: Any, out: Any) -> launches.Launch:
+    def code(direction: str, table: Any, out: Any) -> launches.KernelCall:
         key, divisor = np.uint32(0), 1
         rest = (residual.data.ptr, out.data.ptr, key) if direction == "encode" else (divisor,)
         places = table.data.ptr, blocks, received.data.ptr, x.data.ptr

@@ -724,7 +724,7 @@ class Communicator:
         if type(chunk) is not int:
             return chunk
         on_gpu = self.dispatch.repeat_on_gpu
-        may_repeat = chunk == NOT_HERE and getattr(x, "ndim", 0)  # a value has no chunk
+        may_repeat = chunk == NOT_HERE and getattr(x, "ndim", 0) != 0  # a value has no chunk
         if on_gpu and may_repeat and on_gpu("reduce_scatter", x, op, 0, algorithm, None):
             return x.reshape(-1)[arrays.chunk_slice(math.prod(x.shape), self.size, self.rank)]
         self.dispatch.complete(chunk, "reduce_scatter", x, op, 0, None)  # raises if it has failed

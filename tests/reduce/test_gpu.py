@@ -378,15 +378,8 @@ def test_power_sgd_changes_its_own_factors_in_place_and_refuses_others(cupy):
         reducer.reduce(x, SilentRank(0, 1), state[:1])
 
 
-EXPECTS_PADDING = pytest.mark.xfail(raises=ValueError, reason="the call has the padded lengths")
-
-
 @pytest.mark.parametrize("hosts", ["aa", "ab"])
-@pytest.mark.parametrize(
-    "unpacked",
-    [[100_001], pytest.param([], marks=EXPECTS_PADDING)],
-    ids=["one apart", "all packed"],
-)
+@pytest.mark.parametrize("unpacked", [[100_001], []], ids=["one apart", "all packed"])
 def test_sign_has_the_bits_of_the_cpu_in_a_last_partial_block(cupy, monkeypatch, unpacked, hosts):
     """A GPU packs longer arrays than a CPU, and padding would count in a block's scale."""
     monkeypatch.setattr(gradient_means, "MAX_PACKED_ON_GPU", 100_000)

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from hpcai.common.integers import round_up
 from hpcai.common.xp import Array
-from hpcai.ops.gpu.collective_launches import Launch
+from hpcai.ops.gpu.collective_launches import KernelCall
 
 # As in kernels/cpu/gpu/replay.hpp, which lists the operands of each action.
 ACTIONS = (
@@ -105,7 +105,7 @@ class ActionList:
         for operand in operands:
             self.words.extend(divmod(int(operand), VALUE))
 
-    def launch(self, launch: Launch) -> None:
+    def launch(self, launch: KernelCall) -> None:
         """Append a kernel, unless it has no work."""
         if launch.threads:
             function, blocks, threads = launch.configured(self.xp)

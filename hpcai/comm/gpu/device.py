@@ -99,8 +99,8 @@ class Device:
         self.why = votes.first(comm.transport, why) or ""
         self._warn_no_peer_access("" if carrier else self.why)
         self._warn_of_idle_gpus(max(other.layout.largest for other in family))
-        self.node = self.peers and NodeGpus(self.peers, self.executor.side_streams[0].ptr)
-        self.workspace = self.peers and Workspace(self.peers, self.executor)
+        self.node = NodeGpus(self.peers, self.executor.side_streams[0].ptr) if self.peers else None
+        self.workspace = Workspace(self.peers, self.executor) if self.peers else None
         self._has_carrier = carrier is not None
         # Not `cached_property`, whose lock in Python 3.11 would hang ranks that are threads.
         self._mpi_takes_gpus: bool | None = None
@@ -201,14 +201,15 @@ class Device:
             raise UsageError(f'algorithm="nccl" is not possible here: {self.nccl}; use "auto"')
         return self.nccl
 
-    def links(self, by_nccl: bool) -> schedules.Links:
+    def links(self, by_nccl: bool) -> schedules.GpuLinks:
         """Return how a schedule reaches the other ranks. The first use of each is collective."""
         comm = self.comm
         neighbors = comm.layout.nodes[comm.layout.node_of(comm.rank)]
         if by_nccl:
             nccl = self.require_nccl()
-            node = self.node and self.node.with_fence(functools.partial(nccl.add_fence, neighbors))
-            return schedules.Links(self.executor, schedules.NCCL_PACING, node, nccl=nccl)
+            fence = functools.partial(nccl.add_fence, neighbors)
+            node = self.node._replace(fence=fence) if self.node else None
+            return schedules.GpuLinks(self.executor, schedules.NCCL_PACING, node, nccl=nccl)
         staged: Sequence[int] = neighbors if self.peers is None else ()  # MPI would need IPC too
         if len(staged) < comm.size and not self.mpi_takes_gpus:
             staged = range(comm.size)
@@ -217,7 +218,7 @@ class Device:
         # Both ends must cut a message alike, so one pacing serves all peers, even if some are
         # staged.
         pacing = schedules.STAGED_PACING if len(staged) == comm.size else schedules.DEVICE_PACING
-        return schedules.Links(self.executor, pacing, self.node, staged)
+        return schedules.GpuLinks(self.executor, pacing, self.node, staged)
 
     def has_segments(self) -> bool:
         """Return whether the peers have memory for arrays that are not symmetric. Collective."""

@@ -37,7 +37,7 @@ class NodeCall(NamedTuple):
     divisor: int = 1
 
 
-def launch_of(call: NodeCall, x: Buffer, n: int, rank: int, size: int) -> kernels.Launch:
+def launch_of(call: NodeCall, x: Buffer, n: int, rank: int, size: int) -> kernels.KernelCall:
     """Return this rank's kernel for a symmetric array of n elements on each of `size` ranks."""
     assert x.bases is not None
 
@@ -58,5 +58,6 @@ def launch_of(call: NodeCall, x: Buffer, n: int, rank: int, size: int) -> kernel
         return kernels.spread(x.bases, size, call.root, *own_chunk(others))
     # A rank folds its chunk from all arrays. An all-reduce writes it to all.
     targets = range(size) if call.kind == "allreduce" else range(rank, rank + 1)
+    offset, nbytes = own_chunk(call.owners)
     fold = call.dtype, call.op, call.divisor
-    return kernels.fold_ranks(x.bases, size, targets, *own_chunk(call.owners), *fold)
+    return kernels.fold_ranks(x.bases, size, targets, offset, nbytes, *fold)

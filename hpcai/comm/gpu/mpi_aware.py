@@ -155,7 +155,7 @@ def _try_to_keep(library: str, support: Support | None) -> bool:
     return False
 
 
-def _pass_around(transport: Transport, layout: NodeLayout, xp: Any) -> bool:
+def _pass_around(transport: Any, layout: NodeLayout, xp: Any) -> bool:
     """Send GPU memory to a rank of the next node, and return whether all that arrived is right."""
     layout = layout if len(layout.nodes) > 1 else layout.flat
     nodes = layout.nodes

@@ -68,7 +68,7 @@ START_ADVICE = (
 BYTE = np.dtype(np.uint8)
 
 
-class Message(NamedTuple):
+class NcclMessage(NamedTuple):
     """Bytes that this rank sends to a peer, or receives from it."""
 
     buffer: Buffer
@@ -146,7 +146,7 @@ class Nccl:
             with actions.scratch(nbytes) as sent:
                 actions.copy(sent.address, x.address, nbytes)
                 messages = [
-                    Message(rows.at(peer * row_bytes), row_bytes, peer, rows is sent)
+                    NcclMessage(rows.at(peer * row_bytes), row_bytes, peer, rows is sent)
                     for rows in (x, sent)
                     for peer in range(self._size)
                     if peer != self._rank
@@ -171,14 +171,14 @@ class Nccl:
         with actions.scratch(len(ranks) * ALIGNMENT) as rows:
             row_of = {rank: rows.at(i * ALIGNMENT) for i, rank in enumerate(ranks)}
             messages = [
-                Message(row_of[self._rank if is_sent else peer], ALIGNMENT, peer, is_sent)
+                NcclMessage(row_of[self._rank if is_sent else peer], ALIGNMENT, peer, is_sent)
                 for is_sent in (False, True)
                 for peer in ranks
                 if peer != self._rank
             ]
             self.carrier.add_exchange(actions, messages)
 
-    def add_exchange(self, actions: ActionList, messages: Sequence[Message]) -> None:
+    def add_exchange(self, actions: ActionList, messages: Sequence[NcclMessage]) -> None:
         """Append messages that move at the same time. Those that are not aligned go by a copy."""
         with contextlib.ExitStack() as stack:
             aligned = [
@@ -215,7 +215,7 @@ class BorrowedCarrier:
         actions.may_block = True
         actions.callback(run, x.address)
 
-    def add_exchange(self, actions: ActionList, messages: Sequence[Message]) -> None:
+    def add_exchange(self, actions: ActionList, messages: Sequence[NcclMessage]) -> None:
         """As OwnCarrier.add_exchange."""
 
         def run(*addresses: int) -> None:
@@ -353,7 +353,7 @@ class OwnCarrier:
             actions.add("NCCL_REDUCE", function, self.comm.comm, x.address, chunk, *how)
         self._take_turn(actions)
 
-    def add_exchange(self, actions: ActionList, messages: Sequence[Message]) -> None:
+    def add_exchange(self, actions: ActionList, messages: Sequence[NcclMessage]) -> None:
         """Append messages that move at the same time, as one kernel."""
         functions = self._functions
         operands = [functions["ncclGroupStart"], functions["ncclGroupEnd"], self.comm.comm]

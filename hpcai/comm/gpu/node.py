@@ -21,6 +21,7 @@ from hpcai.comm.algorithms.schedule import Span
 from hpcai.comm.gpu import direct, peers
 from hpcai.comm.gpu.actions import STREAM, ActionList, Buffer
 from hpcai.comm.gpu.direct import NodeCall
+from hpcai.comm.gpu.peers import RankEvents
 
 ELEMENTWISE = ("allreduce", "broadcast")
 """Collectives that treat all elements alike, so that any slice is a piece."""
@@ -60,10 +61,6 @@ class NodeGpus(NamedTuple):
     copy_stream: int
     fence: Callable[[ActionList], None] | None = None
 
-    def with_fence(self, fence: Callable[[ActionList], None]) -> NodeGpus:
-        """Return the same node, whose hosts do not meet."""
-        return self._replace(fence=fence)
-
     def add(
         self,
         actions: ActionList,
@@ -96,7 +93,7 @@ class NodeGpus(NamedTuple):
         transport = self.peers.transport
         actions.launch(direct.launch_of(call, x, n, transport.rank, transport.size))
 
-    def _barrier(self, actions: ActionList, events: peers.RankEvents) -> None:
+    def _barrier(self, actions: ActionList, events: RankEvents) -> None:
         """Make the call's stream wait for the work that all ranks have queued so far."""
         if self.fence:
             self.fence(actions)

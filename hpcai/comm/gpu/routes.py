@@ -171,7 +171,7 @@ def add_compressed(
 
 
 def _schedule(
-    device: Device, links: schedules.Links, call: Call | CompressedCall, algorithm: str
+    device: Device, links: schedules.GpuLinks, call: Call | CompressedCall, algorithm: str
 ) -> Schedule:
     """Return this rank's schedule."""
     comm = device.comm

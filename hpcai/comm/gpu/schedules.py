@@ -32,7 +32,7 @@ from hpcai.comm.gpu import plan
 from hpcai.comm.gpu.actions import RANDOM_KEY, STAGING, ActionList, Buffer
 from hpcai.comm.gpu.direct import NodeCall
 from hpcai.comm.gpu.executor import GpuExecutor
-from hpcai.comm.gpu.nccl import Message, Nccl
+from hpcai.comm.gpu.nccl import Nccl, NcclMessage
 from hpcai.comm.gpu.node import NodeGpus
 from hpcai.comm.gpu.plan import AwaitGpu, Copies, Download, NcclGroup, NodeSteps, Record, Upload
 from hpcai.ops import wire
@@ -51,7 +51,7 @@ UPLOADS = 32
 """The maximum number of messages on their way from pinned memory to the GPU."""
 
 
-class Links(NamedTuple):
+class GpuLinks(NamedTuple):
     """How a schedule's steps reach other ranks.
 
     Attributes:
@@ -68,7 +68,7 @@ class Links(NamedTuple):
     nccl: Nccl | None = None
 
 
-def add(actions: ActionList, links: Links, routine: Routine, arrays: Sequence[Buffer]) -> None:
+def add(actions: ActionList, links: GpuLinks, routine: Routine, arrays: Sequence[Buffer]) -> None:
     """Append a routine. arrays: its buffers, without the scratch."""
     steps = plan.plan(routine.schedule.steps, links.staged, by_nccl=links.nccl is not None)
     with actions.scratch(routine.schedule.scratch_bytes) as scratch:
@@ -154,7 +154,7 @@ class _Messages:
     directions run at once.
     """
 
-    def __init__(self, actions: ActionList, links: Links, buffers: Sequence[Buffer]):
+    def __init__(self, actions: ActionList, links: GpuLinks, buffers: Sequence[Buffer]):
         self._actions = actions
         self._links = links
         self._buffers = buffers
@@ -202,7 +202,7 @@ class _Messages:
             case NcclGroup(messages):
                 assert self._links.nccl is not None
                 group = [
-                    Message(self._at(one.span), one.span.nbytes, one.peer, isinstance(one, Send))
+                    NcclMessage(self._at(one.span), one.span.nbytes, one.peer, type(one) is Send)
                     for one in messages
                 ]
                 self._links.nccl.add_exchange(actions, group)

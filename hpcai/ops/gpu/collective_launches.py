@@ -1,7 +1,7 @@
 """The launches of the kernels of collectives (kernels/cuda/collectives.cu, fold.cu and wire.cu).
 
-Each function returns a `Launch`, which a prepared list keeps (comm/gpu/actions.py). They work on
-addresses, which the schedules have laid out. `bases` is that of a table with an address for each
+Each function returns a `KernelCall`, which a prepared list keeps (comm/gpu/actions.py). They work
+on addresses, which the schedules have laid out. `bases` is that of a table with an address for each
 of the node's `ranks`.
 """
 
@@ -30,7 +30,7 @@ MAX_THREADS = 64 * THREADS
 """
 
 
-class Launch(NamedTuple):
+class KernelCall(NamedTuple):
     """A kernel with its work items, and its arguments, which are all integers or addresses."""
 
     file: str
@@ -63,10 +63,10 @@ def _lanes(nbytes: int) -> int:
 
 def fold_pair(
     out: int, left: int, right: int, nbytes: int, dtype: np.dtype, op: str, divisor: int
-) -> Launch:
+) -> KernelCall:
     """out = (left OP right) / divisor, where all three are addresses of `nbytes` on the GPU."""
     arguments = out, left, right, nbytes // dtype.itemsize, np.int32(FOLD_OPERATIONS[op]), divisor
-    return Launch(FILE, f"fold_pair_{SHORT_NAMES[dtype]}", _threads(nbytes), arguments)
+    return KernelCall(FILE, f"fold_pair_{SHORT_NAMES[dtype]}", _threads(nbytes), arguments)
 
 
 def fold_ranks(
@@ -78,18 +78,18 @@ def fold_ranks(
     dtype: np.dtype,
     op: str,
     divisor: int,
-) -> Launch:
+) -> KernelCall:
     """Fold these bytes of all ranks in rank order, divide, and write to the ranks `targets`."""
     written = bases + targets.start * ADDRESS_BYTES, np.int32(len(targets))
     read = bases, np.int32(ranks)
     arguments = *written, *read, np.int32(FOLD_OPERATIONS[op]), divisor, offset, nbytes
     threads = min(MAX_THREADS, _threads(nbytes))
-    return Launch("fold.cu", f"fold_ranks_{SHORT_NAMES[dtype]}", threads, arguments)
+    return KernelCall("fold.cu", f"fold_ranks_{SHORT_NAMES[dtype]}", threads, arguments)
 
 
 def copy_spans(
     spans: int, count: int, out: int, source: int, longest: int, cast: str, dtype: np.dtype
-) -> Launch:
+) -> KernelCall:
     """Copy many spans.
 
     Args:
@@ -100,39 +100,41 @@ def copy_spans(
     """
     name = f"{cast}_spans_{SHORT_NAMES[dtype]}" if cast else "copy_spans"
     lanes = _lanes(longest)
-    return Launch(FILE, name, count * lanes, (out, source, spans, count, lanes))
+    return KernelCall(FILE, name, count * lanes, (out, source, spans, count, lanes))
 
 
-def cast(out: int, source: int, n: int, way: str, dtype: np.dtype) -> Launch:
+def cast(out: int, source: int, n: int, way: str, dtype: np.dtype) -> KernelCall:
     """Convert n elements. way: "widen" from `dtype` to f32, or "narrow" back."""
-    return Launch("fold.cu", f"{way}_{SHORT_NAMES[dtype]}", _threads(4 * n), (out, source, n))
+    return KernelCall("fold.cu", f"{way}_{SHORT_NAMES[dtype]}", _threads(4 * n), (out, source, n))
 
 
-def divide(x: int, nbytes: int, dtype: np.dtype, divisor: int) -> Launch:
+def divide(x: int, nbytes: int, dtype: np.dtype, divisor: int) -> KernelCall:
     """Divide numbers of 32 or 64 bits in place."""
     arguments = x, divisor, nbytes // dtype.itemsize
-    return Launch("fold.cu", f"divide_{SHORT_NAMES[dtype]}", _threads(nbytes), arguments)
+    return KernelCall("fold.cu", f"divide_{SHORT_NAMES[dtype]}", _threads(nbytes), arguments)
 
 
-def order(way: str, x: int, nbytes: int, dtype: np.dtype, op: str) -> Launch:
+def order(way: str, x: int, nbytes: int, dtype: np.dtype, op: str) -> KernelCall:
     """Turn f32 or f64 "to" integers of the same order, or back "from" them, for "max" or "min"."""
     arguments = x, nbytes // dtype.itemsize, np.int32(op == "max")
-    return Launch(FILE, f"{way}_order_{SHORT_NAMES[dtype]}", _threads(nbytes), arguments)
+    return KernelCall(FILE, f"{way}_order_{SHORT_NAMES[dtype]}", _threads(nbytes), arguments)
 
 
-def spread(bases: int, ranks: int, source: int, offset: int, nbytes: int) -> Launch:
+def spread(bases: int, ranks: int, source: int, offset: int, nbytes: int) -> KernelCall:
     """Copy these bytes from the rank `source` to all others."""
     arguments = bases, np.int32(ranks), np.int32(source), offset, nbytes
-    return Launch(FILE, "spread", min(MAX_THREADS, _threads(nbytes)), arguments)
+    return KernelCall(FILE, "spread", min(MAX_THREADS, _threads(nbytes)), arguments)
 
 
-def swap_rows(bases: int, ranks: int, rank: int, offset: int, row_bytes: int) -> Launch:
+def swap_rows(bases: int, ranks: int, rank: int, offset: int, row_bytes: int) -> KernelCall:
     """Do this rank's share of an all-to-all in place."""
     lanes = _lanes(row_bytes // 2)
     arguments = bases, np.int32(ranks), np.int32(rank), offset, row_bytes, lanes
-    return Launch(FILE, "swap_rows", min(MAX_THREADS, (ranks - 1) * lanes), arguments)
+    return KernelCall(FILE, "swap_rows", min(MAX_THREADS, (ranks - 1) * lanes), arguments)
 
 
-def code_wire(direction: str, form: str, table: Any, blocks: int, *arguments: Any) -> Launch:
+def code_wire(direction: str, form: str, table: Any, blocks: int, *arguments: Any) -> KernelCall:
     """Run "encode" or "decode" of wire.cu, which lists the further arguments."""
-    return Launch("wire.cu", f"{direction}_wire_{form}", WARP * blocks, (table, blocks, *arguments))
+    return KernelCall(
+        "wire.cu", f"{direction}_wire_{form}", WARP * blocks, (table, blocks, *arguments)
+    )

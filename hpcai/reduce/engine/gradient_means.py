@@ -278,7 +278,8 @@ class GradientGroup:
             stop -= x.size
             self._contents.append(_BucketArrays(x, list(apart)))
             self._apart += apart
-            reducer.init(x, (tuple(run), *apart.values()) if apart else (), self._comm)
+            is_whole = x.size == bucket.stop - bucket.start
+            reducer.init(x, () if is_whole else (tuple(run), *apart.values()), self._comm)
 
     def reduce(
         self, gradients: GradientArrays | None, weight: float | None = None, problem: str = ""

@@ -20,7 +20,7 @@ def staged(steps):
     xp = MagicMock()
     executor = MagicMock(add_message=ActionList.add)
     actions = ActionList(xp)
-    links = schedules.Links(executor, schedules.STAGED_PACING, None, staged=range(9))
+    links = schedules.GpuLinks(executor, schedules.STAGED_PACING, None, staged=range(9))
     schedule = MagicMock(steps=steps, scratch_bytes=0)
     schedules.add(actions, links, Routine(schedule, np.dtype("u1"), "sum"), [Buffer(0)])
     return actions
