@@ -129,10 +129,16 @@ def collective(comm: DeviceComm, call: CallRecord) -> None:
     Its array is contiguous, its GPU is current, and there are several ranks.
     """
     kind, x, op, root, algorithm, _ = call
-    if op and not _has_kernel(x.dtype, op):
+    if op in checks.BIT_OPERATIONS or (x.dtype.kind == "c" and op == "prod"):
+        # no kernel has these folds
         _on_host_copy(comm, call._replace(algorithm="auto" if algorithm == "nccl" else algorithm))
         return
-    if device := _device_for(comm, call):
+    if op and _needs_conversion(x.dtype, op):
+        comm.dispatch.agree(call)  # before the array changes
+        if not comm.dispatch.mixes_gpu_and_host:
+            with comm.guard.nested():
+                _reduce_converted(comm, call)
+    elif device := _device_for(comm, call):
         key = kind, op, root, algorithm, (x.dtype, x.shape), checks.is_fortran(x)
         record = call._replace(x=_template(x), choice=int(root))
         add_actions = functools.partial(routes.add_collective, device, record)
@@ -244,12 +250,30 @@ def _copied_here(x: Any) -> Iterator[Array]:
     copy_into(raw, here)
 
 
-def _has_kernel(dtype: np.dtype, op: str) -> bool:
-    """Return whether the kernels, which know floats, int32 and int64, fold these as they are."""
-    if dtype.kind not in "biu":
-        return not (dtype.kind == "c" and op == "prod")
-    is_signed = dtype.kind == "i"
-    return dtype.itemsize >= 4 and (op in ("sum", "prod") or (is_signed and op in ("max", "min")))
+def _needs_conversion(dtype: np.dtype, op: str) -> bool:
+    """Return whether the kernels, which know int32 and int64, cannot reduce these as they are."""
+    is_unsigned_order = dtype.kind == "u" and op in ("max", "min")
+    return dtype.kind in "biu" and (dtype.itemsize < 4 or op == "mean" or is_unsigned_order)
+
+
+def _reduce_converted(comm: DeviceComm, call: CallRecord) -> None:
+    """Reduce integers or bools by calls on int32 or int64."""
+    kind, x, op, _, algorithm, _ = call
+    reduce = functools.partial(comm.collective, kind, root=0, algorithm=algorithm)
+    with _made_plain(device_of(comm, namespace(x)), [checks.flat(x)]) as (flat,):
+        if flat.itemsize < 4 and op == "mean":  # the sum cannot overflow, and rounds toward zero
+            total = reduce(flat.astype(np.int64), op="sum")
+            flat[...] = (total + (total < 0) * (comm.size - 1)) // comm.size
+        elif flat.itemsize < 4:
+            flat[...] = reduce(flat.astype(np.int32), op=op)
+        elif op == "mean":
+            checks.integer_mean_into(flat, comm.size, functools.partial(reduce, op="sum"))
+        else:
+            signed = flat.view(f"i{flat.itemsize}")
+            sign_bit = np.iinfo(signed.dtype).min  # flipping it keeps the order
+            signed ^= sign_bit
+            reduce(signed, op=op)
+            signed ^= sign_bit
 
 
 def _on_host_copy(comm: DeviceComm, call: CallRecord) -> None:

@@ -194,9 +194,8 @@ def test_the_events_of_a_dropped_communicator_last_until_all_ranks_have_dropped_
 def test_memory_stays_mapped_while_a_kernel_may_use_it():
     cuda = MagicMock()
     finished = SimpleNamespace(done=False)
-    release = partial(
-        peers._release, cuda, np.zeros((2, 1)), 0, [], {1 << 21}, {1 << 22}, finished, None
-    )
+    blocks = {1: peers.GpuBlock([1 << 22], 0, None, mapped=[1 << 21])}
+    release = partial(peers._release, cuda, np.zeros(1), 0, finished, blocks, [], None)
     assert not release()
     assert not cuda.mock_calls
     finished.done = True

@@ -28,7 +28,7 @@ LIMITS = {  # of kernels, copies and waits
     "node without IPC": {"4 KiB": [0, 4, 1], "64 MiB": [0, 18, 8], "mean": [2, 124, 60]},
     "NCCL": {"4 KiB": [1, 2, 0], "64 MiB": [1, 2, 0], "mean": [6, 4, 0]},
     "CUDA-aware MPI": {"4 KiB": [2, 7, 1], "64 MiB": [4, 4, 3], "mean": [30, 6, 23]},
-    "pinned memory": {"4 KiB": [2, 9, 1], "64 MiB": [10, 36, 16], "mean": [73, 254, 124]},
+    "pinned memory": {"4 KiB": [2, 9, 1], "64 MiB": [10, 36, 16], "mean": [74, 254, 124]},
 }
 
 WIDTH = 768

@@ -57,6 +57,7 @@ def test_a_block_is_unmapped_and_freed_once(xp, transport, end):
     assert gpus.refusal == ("rank 7: MemoryError" if end == "refused" else "")
     if end == "given back":
         gpus._give_back([1])
+        del gpus.pool.blocks[1]  # as the pool does
     assert cuda.free.called == (end != "dropped")
     del gpus
     gc.collect()
