@@ -11,9 +11,11 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
+from hpcai.comm.gpu import nccl, peers
 from hpcai.comm.watchdog import streams
 from hpcai.errors import StallError
 from tests.standin.simulated import machine
+from tests.standin.simulated.nccl import REMOTE_ERROR
 
 TIMEOUT_S = 0.05
 
@@ -41,6 +43,7 @@ def check(cupy: Any) -> None:
         for (work,), _ in streams._watched.add.call_args_list:
             work.since -= 2 * streams.WATCH_INTERVAL_S
             assert work.is_late()
+        _start_failing_nccl(comm, cupy, has_recovered)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(streams, "_watched", MagicMock())  # the watching thread would end the job
@@ -49,3 +52,15 @@ def check(cupy: Any) -> None:
         finally:
             has_recovered.set()
             machine.drain()
+
+
+def _start_failing_nccl(comm: Any, cupy: Any, has_recovered: threading.Event) -> None:
+    """NCCL's first kernel hangs, and only a later poll tells why. It must then be refused."""
+    library = nccl._library(cupy)
+    communicator = MagicMock()
+    communicator.allReduce = lambda *_: machine.launch_queue().give(has_recovered.is_set)
+    communicator.check_async_error.side_effect = [None, library.NcclError(REMOTE_ERROR)]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(library, "NcclCommunicator", lambda *_: communicator)
+        with pytest.raises(peers.GpuSetupError, match="REMOTE_ERROR"):
+            nccl.OwnCarrier(comm.transport, cupy)
