@@ -24,7 +24,7 @@ CLEANUP_PASSES = 3
 
 
 def check(cupy: Any) -> None:
-    """Raises: AssertionError if the watchdog, or a host that waits for a message, misses the hang."""
+    """Raises: AssertionError if the watchdog, or a host that waits for the GPU, misses the hang."""
     # Freeing what earlier histories have left waits for the GPU, which only the watchdog would end.
     gc.collect()
     machine.drain()
@@ -36,7 +36,12 @@ def check(cupy: Any) -> None:
     def program(comm: Any) -> None:
         comm.limit_waits(TIMEOUT_S)
         x = cupy.ones(4, np.float32)
+        last_event = cupy.cuda.Event()
+        gpus = peers.Peers(comm.transport, cupy, np.zeros((3, 1), np.int64), last_event)
         machine.launch_queue().give(has_recovered.is_set)
+        last_event.record()
+        with pytest.raises(StallError, match="its last collective"):
+            gpus._give_back([])  # cudaFree would wait too, but forever
         comm.send(x, 0)
         with pytest.raises(StallError, match="did not end a receive"):
             comm.receive(np.empty(4, np.float32), 0).wait()
