@@ -10,8 +10,10 @@ from typing import Any
 import numpy as np
 
 from hpcai.checkpoint import format, naming
+from hpcai.comm.gpu import pinned
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
+from hpcai.train.state.snapshot import Snapshot
 
 STEPS = 4
 CHECKPOINT_STEPS = 2
@@ -43,6 +45,8 @@ def run(comm: Any, xp: Any, flags: str, folder: Path) -> list[np.ndarray]:
 
     Return on rank 0 the losses, the gradients' norms and the arrays of each checkpoint.
     """
+    if xp is not np:
+        _check_snapshot(comm, xp)
     text = folder / "text.txt"
     run_dir = folder / "run"
     comm.on_root(lambda: text.write_text("to be or not to be, that is the question " * 4))
@@ -58,3 +62,18 @@ def run(comm: Any, xp: Any, flags: str, folder: Path) -> list[np.ndarray]:
         _, checkpoint = format.read(run_dir / "checkpoints" / naming.name_of(step))
         seen += [checkpoint.arrays[name] for name in sorted(checkpoint.arrays)]
     return seen
+
+
+def _check_snapshot(comm: Any, xp: Any) -> None:
+    """Copy an array between two changes. A short run's host waits too often to show a miss there."""
+    snapshot = Snapshot(xp, comm.transport)
+    x = xp.zeros(4, np.float32)
+    copied = pinned.empty(xp, x.nbytes).view(x.dtype)
+    x += np.float32(1)
+    with snapshot.copying() as copy:
+        copy(copied, x)
+    snapshot.wait_before_change()
+    x += np.float32(1)
+    x.get()
+    snapshot.waiter()()
+    assert (copied == 1).all(), f"a snapshot expected ones, got {copied}"
