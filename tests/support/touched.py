@@ -18,6 +18,7 @@ from tests.support.record import ROOT, git
 USERS_OF_KERNELS = {
     "node": ("comm",),
     "network": ("comm",),
+    "gpu": ("comm",),
     "fold": ("ops", "comm"),
     "codecs": ("ops", "compress", "reduce"),
     "layers": ("ops", "nn"),

@@ -586,6 +586,7 @@ def test_progress_moves_all_kinds_of_messages_while_mpi_runs(monkeypatch, has_en
     monkeypatch.setattr(FAKE, "Is_finalized", lambda: has_ended, raising=False)
     monkeypatch.setattr(mpi_transport, "start_expected", Mock())
     transport = MpiTransport(mocked(), route=Mock())
+    transport.expected["a channel"] = [Mock()]
     transport.progress()
     movers = transport.comm.Iprobe, transport.route.network.poll, mpi_transport.start_expected
     assert [mover.called for mover in movers] == [not has_ended] * 3
