@@ -80,7 +80,7 @@ def test_a_trial_that_crashes_is_a_finding(monkeypatch, tmp_path):
 def cached(folder):
     entries = json.loads((folder / "gpu_mpi.json").read_text())
     for entry in entries.values():
-        del entry["software"]
+        del entry["software"], entry["time"]
     return {re.search("on one node|between nodes", key)[0]: entry for key, entry in entries.items()}
 
 
