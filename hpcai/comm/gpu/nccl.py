@@ -104,7 +104,10 @@ class Nccl:
             dtype: as which the elements are folded.
             may_round: sum bf16 in bf16. Sums in f16 could overflow, so that always travels as f32.
         """
-        kind, op, n, itemsize = call.kind, call.op, call.x.size, call.x.itemsize
+        kind = call.kind
+        op = call.op
+        n = call.x.size
+        itemsize = call.x.itemsize
         keeps_dtype = not op or (may_round and dtype == bfloat16 and op in ("sum", "mean"))
         sent_dtype = dtype if keeps_dtype else accumulation_dtype(dtype)
         growth = sent_dtype.itemsize // dtype.itemsize

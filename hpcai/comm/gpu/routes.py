@@ -59,7 +59,11 @@ def add_collective(
     read = own if call.kind == "allgather" else whole
     written = own if call.kind == "reduce_scatter" else whole
     with actions.scratch(nbytes if scatters_source and not places else 0) as scratch:
-        home = places[0] if places else scratch if scatters_source else x
+        home = x  # where the collective works in place
+        if places:
+            home = places[0]
+        elif scatters_source:  # which must not be written
+            home = scratch
         if has_source or home != x:
             source = SOURCE if has_source else x.address + read.start
             actions.copy(home.address + read.start, source, read.nbytes)
