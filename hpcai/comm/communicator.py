@@ -660,17 +660,15 @@ class Communicator:
         residual: Array | None,
         key: int = 0,
         by_nccl: bool = False,
-        uncoded: Sequence[Array] = (),
     ) -> float:
         """Internal: replace a bucket by its mean, which travels in a wire format.
 
         Args:
             call: describes the bucket; equal on all ranks.
-            runs: an f32 array for each of its runs. No two overlap.
+            runs: an array for each of its runs, of f32, or on a GPU of 16 bits. No two overlap.
             residual: of error feedback, or None. A rank uses it only where it encodes.
             key: of stochastic rounding; 32 bits, which should differ between ranks and calls.
             by_nccl: whether NCCL must carry the records of GPU arrays; equal on all ranks.
-            uncoded: beside a bucket on a GPU, flat arrays of floats that are averaged exactly.
         Returns: the seconds for which this rank has coded; 0 on a GPU.
         """
         # The kernels trust their arguments, so an array that does not fit would crash them.
@@ -678,7 +676,7 @@ class Communicator:
         if namespace(runs[0]) is not np:
             from hpcai.comm.gpu.doors import compressed_mean
 
-            compressed_mean(self, call, runs, residual, key, by_nccl, uncoded)
+            compressed_mean(self, call, runs, residual, key, by_nccl)
             return 0.0
         record = CallRecord(checks.COMPRESSED, runs[0], "", call.description)
         # Nothing is encoded or sent, so the node sums the arrays where they lie, without a

@@ -155,15 +155,19 @@ class TensorViews:
         views = list(map(self._views.get, keys))
         if len(self._views) > MAX_VIEWS_PER_TENSOR * len(tensors):
             self._views.clear()
-        cupy = sys.modules["cupy"]
         for i, key in enumerate(keys):
             if views[i] is None:
                 view = views[i] = cupy_view(tensors[i])
                 if view.data.ptr and view.data.ptr == key[0]:
-                    memory = cupy.cuda.UnownedMemory(key[0], 0, None, view.device.id)
-                    pointer = cupy.cuda.MemoryPointer(memory, 0)
-                    self._views[key] = cupy.ndarray(view.shape, view.dtype, pointer, view.strides)
+                    self._views[key] = unowned(view)
         return cast(list[Array], views)
+
+
+def unowned(x: Any) -> Any:
+    """Return a view of cupy's array that does not keep its memory alive."""
+    cupy = sys.modules["cupy"]
+    memory = cupy.cuda.UnownedMemory(x.data.ptr, 0, None, x.data.device_id)
+    return cupy.ndarray(x.shape, x.dtype, cupy.cuda.MemoryPointer(memory, 0), x.strides)
 
 
 @functools.cache

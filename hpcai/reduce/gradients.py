@@ -87,8 +87,7 @@ class GradientReducer:
         comm: the ranks, as for `hpcai.fit`; by default those of `hpcai.init()`.
         compress: a name that --compress accepts, such as "int8" or "powersgd:4", a `Codec`, or
             None. Codecs work in f32. "auto" is exact on one node; between nodes it takes the
-            fastest of "none", "bf16" and "fp8", and keeps that after a resume. "fp16" scales each
-            block, so 1e5 survives, whereas it overflows in `compress.fp16()`.
+            fastest of "none", "bf16" and "fp8", and keeps that after a resume.
         min_elements: a bucket with fewer elements is not compressed.
         warmup_steps: the number of first calls that are not compressed.
         bucket_bytes: arrays are compressed together until they reach this size in f32.
@@ -147,7 +146,7 @@ class GradientReducer:
         """Return the mean of the gradients over all ranks, with the same bytes on each. Collective.
 
         Arrays of numpy, cupy and PyTorch change in place. JAX's are returned in a new pytree. If a
-        rank has a NaN or an infinity, the mean is not compressed, and the residuals stay as they
+        rank has a NaN or an infinity, all ranks get one in the mean, and the residuals stay as they
         are (see `check_finite`). With PyTorch's GradScaler, call `mean` before `unscale_` and
         `step`, so that all ranks skip the same steps.
 

@@ -8,7 +8,8 @@ larger radix: a node adds the records that it has received to its own values whe
 and the all-gather forwards records unchanged. So a node encodes each element once, one residual
 serves, and all ranks decode the same bytes. On a single node every rank counts as a node.
 
-Stages and shares depend on the layout and the call alone, and so do the bits of the result.
+Stages and shares depend on the layout and the call alone, and so do the bits of the result. GPUs
+take the same shares and rounds, in fewer and longer steps (gpu/wire_plan.py).
 
 A *block* is up to 256 elements of one array that share a scale, and travels as a *record* of fixed
 size. A *run* is a stretch of the bucket that is contiguous in memory, and a *piece* is a stretch of
@@ -179,7 +180,7 @@ class CompressedCall:
         return moved
 
 
-class _Stage(NamedTuple):
+class Stage(NamedTuple):
     """One rank's part of a stage.
 
     Attributes:
@@ -203,17 +204,22 @@ def build(
     if call.kind == "allreduce":
         # Otherwise a node's chain of NUMA domains would fill and drain for every stage.
         with running_chain.throughout(builder, place.layout):
-            _pipeline(builder, place, call, _allreduce_stages(place, call, pacing))
+            _pipeline(builder, place, call, _in_segments(place, stages(place, call)))
     else:
         _reduce_scatter(builder, place, call)
     # The values are f32 already, so no fold needs a wider type.
     return builder.finish(widens=False)._replace(form=call.form)
 
 
-def place_of(layout: NodeLayout, rank: int, call: CompressedCall) -> Place:
-    """Return a rank's place among those that encode."""
+def encoding_place(layout: NodeLayout, rank: int) -> Place:
+    """Return a rank's place among the nodes that encode."""
     # A single node would sum exactly and encode nothing, so there each rank counts as a node.
-    nodes = layout if len(layout.nodes) > 1 else layout.flat
+    return Place(layout if len(layout.nodes) > 1 else layout.flat, rank)
+
+
+def place_of(layout: NodeLayout, rank: int, call: CompressedCall) -> Place:
+    """Return `encoding_place` with the rails of a call."""
+    nodes = encoding_place(layout, rank).layout
     shortest = MIN_SHARE
     if call.kind == "reduce_scatter":  # the part of each node ends with a padded block
         # With 8 blocks for each node, that padding adds at most an eighth.
@@ -304,30 +310,56 @@ def _blocks(pieces: Array) -> Array:
     return blocks
 
 
-def _allreduce_stages(place: Place, call: CompressedCall, pacing: Pacing) -> Iterator[_Stage]:
-    """Yield the stages, joined for a GPU and cut further for a CPU, which changes no bit."""
+def stages(place: Place, call: CompressedCall) -> Iterator[Stage]:
+    """Yield a rank's part of each stage."""
+    if call.kind == "allreduce":
+        return _allreduce_stages(place, call)
+    return _reduce_scatter_stages(place, call)
+
+
+def _allreduce_stages(place: Place, call: CompressedCall) -> Iterator[Stage]:
     nodes = len(place.layout.nodes)
-    stages = _cut_stages(place, call)
-    groups = len(stages)
-    # Each stage costs a GPU launches and waits. Shares and owners are still those of the CPU's
-    # stages, so the residual stays in place when a run changes its device.
-    if pacing.is_for_gpu:
-        groups = min(groups, ceil_div(F32_BYTES * sum(call.lengths), pacing.block_bytes))
-    for number in range(groups):
-        group = stages[split(len(stages), groups, number)]
-        tables = [_blocks(call.pieces(_share(place, spans))) for spans in group]
-        blocks = np.concatenate(tables)
-        owners = np.concatenate([np.arange(len(table)) * nodes // len(table) for table in tables])
+    for spans in _cut_stages(place, call):
+        blocks = _blocks(call.pieces(_share(place, spans)))
         # With fewer blocks than nodes, the rails take turns, so that no node owns many. A rank on
         # no rail has no blocks, so any number serves it.
-        owners = (owners + (place.rail_index or 0)) % nodes
-        # Two ranks have no work on a node, so the stages can be cut freely; see SEGMENT_BLOCKS.
-        if not pacing.is_for_gpu and place.layout.size <= 2:
-            count = ceil_div(len(blocks), SEGMENT_BLOCKS)
-            for segment in (split(len(blocks), count, index) for index in range(count)):
-                yield _Stage((), blocks[segment], owners[segment])
-        else:
-            yield _Stage(list(itertools.chain(*group)), blocks, owners)
+        owners = np.arange(len(blocks)) * nodes // len(blocks) + (place.rail_index or 0)
+        yield Stage(spans, blocks, owners % nodes)
+
+
+def _reduce_scatter_stages(place: Place, call: CompressedCall) -> Iterator[Stage]:
+    (length,) = call.lengths
+    nodes = place.layout.nodes
+    by_node = [
+        _blocks(call.pieces(_chunks(place, call, ranks, place.rail_index))) for ranks in nodes
+    ]
+    # As in an all-reduce, stages keep a share in the cache.
+    count = ceil_div(length, place.rails * min(MAX_SHARE, len(nodes) * SHARE_PER_NODE))
+    for index in range(count):
+        # A stage has a part for every node, so that all nodes have work in each stage.
+        tables = [blocks[split(len(blocks), count, index)] for blocks in by_node]
+        owners = np.repeat(range(len(nodes)), list(map(len, tables)))
+        yield Stage((), np.concatenate(tables), owners)
+
+
+def _in_segments(place: Place, whole_stages: Iterable[Stage]) -> Iterator[Stage]:
+    """Cut the stages of two ranks further, which changes no bit; see SEGMENT_BLOCKS."""
+    for stage in whole_stages:
+        if place.layout.size > 2:  # a node's work needs the stage's spans
+            yield stage
+            continue
+        count = ceil_div(len(stage.blocks), SEGMENT_BLOCKS)
+        for segment in (split(len(stage.blocks), count, index) for index in range(count)):
+            yield Stage((), stage.blocks[segment], stage.owners[segment])
+
+
+def delivering_rank(place: Place) -> int:
+    """Return the local rank whose rail completes this rank's chunk of a reduce-scatter."""
+    return next(
+        local_rank
+        for rail, local_rank in enumerate(place.rail_ranks)
+        if place.local_rank < split(place.local_size, place.rails, rail).stop
+    )
 
 
 def _chunks(
@@ -355,21 +387,7 @@ def _reduce_scatter(builder: Builder, place: Place, call: CompressedCall) -> Non
     # A rail's chunks lie all over the array. Sorting them by rail would take a copy, or a
     # collective for each node, so every rank gets the node's whole sum.
     place.on_node(builder, "allreduce", Span(FIRST_RUN, 0, F32_BYTES * length), F32_BYTES)
-    by_node = [
-        _blocks(call.pieces(_chunks(place, call, ranks, place.rail_index))) for ranks in nodes
-    ]
-    # As in an all-reduce, stages keep a share in the cache, and a GPU takes fewer.
-    count = ceil_div(length, place.rails * min(MAX_SHARE, len(nodes) * SHARE_PER_NODE))
-    if builder.pacing.is_for_gpu:
-        count = min(count, ceil_div(F32_BYTES * length, builder.pacing.block_bytes))
-
-    def stage(index: int) -> _Stage:
-        # A stage has a part for every node, so that all nodes have work in each stage.
-        tables = [blocks[split(len(blocks), count, index)] for blocks in by_node]
-        owners = np.repeat(range(len(nodes)), list(map(len, tables)))
-        return _Stage((), np.concatenate(tables), owners)
-
-    _pipeline(builder, place, call, map(stage, range(count)))
+    _pipeline(builder, place, call, stages(place, call))
     # Some chunks were decoded by a rank that does not own them.
     if place.local_size > place.rails:
         for rail, local_rank in enumerate(place.rail_ranks):
@@ -381,29 +399,29 @@ def _reduce_scatter(builder: Builder, place: Place, call: CompressedCall) -> Non
 
 
 def _pipeline(
-    builder: Builder, place: Place, call: CompressedCall, stages: Iterable[_Stage]
+    builder: Builder, place: Place, call: CompressedCall, stages: Iterable[Stage]
 ) -> None:
     """Add the stages, which take turns: one is summed or coded while another's messages travel."""
     rail = place.rail
     # The stages under way at once. More hide longer transfers, but each needs scratch memory. Two
     # ranks can afford a third, since their CPUs take short stages (SEGMENT_BLOCKS).
     depth = 3 if place.layout.size == 2 else 2
-    # For two nodes one exchange sends as many bytes as two laps, and rounds once, not twice. A
-    # reduce-scatter has one lap, so an exchange would double its bytes.
-    is_exchange = len(place.layout.nodes) == 2 and call.kind == "allreduce"
+    is_exchange = exchanges(len(place.layout.nodes), call.kind)
 
-    def turns(index: int, stage: _Stage) -> Iterator[bool]:
+    def turns(index: int, stage: Stage) -> Iterator[bool]:
         # Yields True at each pause, so that `next(current, False)` tells a pause from the end.
         # A rank that is alone on its node has nothing to sum or spread there.
         on_node = stage.spans if place.local_size > 1 else ()
-        builder.on_node_each("reduce_scatter", on_node, F32_BYTES, place.rail_ranks)
+        for span in on_node:
+            builder.on_node("reduce_scatter", span, F32_BYTES, place.rail_ranks, 0)
         if rail is None:
             # A rank on no rail pauses too, so that all ranks of a node order their steps alike.
             yield True
         else:
             records = _Records(builder, rail, call, stage, place.layout.size, index % depth)
             yield from records.exchange() if is_exchange else records.in_rounds()
-        builder.on_node_each("allgather", on_node, F32_BYTES, place.rail_ranks)
+        for span in on_node:
+            builder.on_node("allgather", span, F32_BYTES, place.rail_ranks, 0)
 
     waiting = itertools.starmap(turns, enumerate(stages))
     active: deque[Iterator[bool]] = deque()
@@ -415,12 +433,18 @@ def _pipeline(
         current = starting or active.popleft()
         if next(current, False):
             active.append(current)
-        # NCCL runs a round as one group, which cannot stay open across other steps.
-        if builder.pacing.in_rounds:
-            builder.wait_for_all()
 
 
-class _RoundPeer(NamedTuple):
+def exchanges(nodes: int, kind: str) -> bool:
+    """Return whether the nodes swap all their records, in place of rounds.
+
+    For two nodes that sends as many bytes as two laps, and rounds once, not twice. A reduce-scatter
+    has one lap, so an exchange would double its bytes.
+    """
+    return nodes == 2 and kind == "allreduce"
+
+
+class RoundPeer(NamedTuple):
     """The peers at one distance in a round, and the blocks that travel.
 
     The node `distance` to the right gets the `far` blocks. The node as far to the left sends its
@@ -432,6 +456,24 @@ class _RoundPeer(NamedTuple):
     near: range
 
 
+def round_peers(bounds: Sequence[int], form: str) -> list[list[RoundPeer]]:
+    """Return the peers of each round of the first lap. The second lap takes them backwards.
+
+    bounds: where the blocks of the owner at each distance begin, and where the last ones end.
+    """
+    radix = RADIX if wire.BITS[form] >= 8 else COARSE_RADIX
+    rounds = []
+    for kept, sent in halving.rounds(len(bounds) - 1, radix):
+        groups = itertools.pairwise([*range(kept, kept + sent, kept), kept + sent])
+        rounds.append(
+            [
+                RoundPeer(first, range(bounds[first], bounds[stop]), range(bounds[stop - first]))
+                for first, stop in groups
+            ]
+        )
+    return rounds
+
+
 class _Records:
     """Adds the steps of one stage along a rail. Its generators pause while messages travel."""
 
@@ -440,7 +482,7 @@ class _Records:
         builder: Builder,
         rail: Rail,
         call: CompressedCall,
-        stage: _Stage,
+        stage: Stage,
         ranks: int,
         slot: int,
     ):
@@ -453,8 +495,6 @@ class _Records:
         # The divisor of the mean: the records hold sums over all ranks, not over the rail's.
         self._ranks = ranks
         self._slot = slot
-        # A CPU codes each message when it is due. A GPU takes fewer, longer kernels.
-        self._is_for_gpu = builder.pacing.is_for_gpu
         self._record_bytes = wire.record_bytes(call.form)
         self._own = self._scratch("records", len(stage.blocks))
 
@@ -466,11 +506,9 @@ class _Records:
         """
         everything = range(len(self._blocks))
         theirs = self._scratch("terms", len(everything))
-        if self._is_for_gpu:
-            self._code(everything, [], out=self._own)
-        self._transfer(1, everything, theirs, None if self._is_for_gpu else [])
+        self._transfer(1, everything, theirs, [])
         yield True
-        for blocks in [everything] if self._is_for_gpu else self._messages(everything):
+        for blocks in self._messages(everything):
             self._code(blocks, [self._own, theirs])
 
     def in_rounds(self) -> Iterator[bool]:
@@ -482,30 +520,17 @@ class _Records:
         order = np.argsort(distances, kind="stable")
         self._blocks = self._blocks[order]
         bounds = np.searchsorted(distances[order], np.arange(rail.size + 1)).tolist()
-        radix = RADIX if wire.BITS[self._call.form] >= 8 else COARSE_RADIX
-        rounds = []
-        for kept, sent in halving.rounds(rail.size, radix):
-            groups = itertools.pairwise([*range(kept, kept + sent, kept), kept + sent])
-            rounds.append(
-                [
-                    _RoundPeer(
-                        first, range(bounds[first], bounds[stop]), range(bounds[stop - first])
-                    )
-                    for first, stop in groups
-                ]
-            )
+        rounds = round_peers(bounds, self._call.form)
 
         # Received records wait here until their blocks are encoded. So no partial sum is written,
         # and the gradient and the residual are read once and written once.
         inbox = self._scratch("terms", sum(len(peer.near) for peers in rounds for peer in peers))
         terms: list[Span] = []
         for peers in rounds:
-            if self._is_for_gpu:
-                self._code(range(peers[0].far.start, peers[-1].far.stop), terms, out=self._own)
             for distance, far, near in peers:
                 term = self._part(inbox, near)
                 inbox = inbox._replace(start=term.stop)
-                self._transfer(distance, far, term, None if self._is_for_gpu else terms)
+                self._transfer(distance, far, term, terms)
                 terms.append(term)
             yield True
 
@@ -514,14 +539,10 @@ class _Records:
         complete = range(bounds[1])
         self._code(complete, terms, out=self._own)
         for peers in reversed(rounds if self._call.kind == "allreduce" else []):
-            if self._is_for_gpu:  # so that no wait parts the round's messages
-                self._builder.wait_for(self._own)
             for distance, far, near in peers:
                 self._transfer(-distance, near, self._part(self._own, far))
-            # A CPU decodes what it has while the round travels; a GPU all at once, in the end.
-            if not self._is_for_gpu:
-                self._code(complete, [self._own])
-            complete = range(0 if self._is_for_gpu else complete.stop, peers[-1].far.stop)
+            self._code(complete, [self._own])  # while the round travels
+            complete = range(complete.stop, peers[-1].far.stop)
             yield True
         self._code(complete, [self._own])
 
@@ -582,18 +603,23 @@ class _Records:
         return region.at(0, nbytes)
 
 
+def piece_starts(blocks: Array) -> Array:
+    """Return the rows of a table of blocks that do not continue the block before them."""
+    buffers, offsets, positions, lengths = blocks.T
+    # Neighbors in memory may lie apart in the residual. And a short block must end its piece, since
+    # a kernel cuts a piece into whole blocks from its start.
+    are_adjacent = (np.diff(buffers) == 0) & (np.diff(offsets) == BLOCK)
+    continues = are_adjacent & (np.diff(positions) == BLOCK) & (lengths[:-1] == BLOCK)
+    return np.flatnonzero(np.append(True, ~continues))
+
+
 def _joined(blocks: Array) -> tuple[Span, Array]:
     """Return the span that holds some blocks of a run, and their pieces as `Code` has them.
 
     Consecutive whole blocks become one piece, so that a plan keeps no row for each block.
     """
     buffers, offsets, positions, lengths = blocks.T
-    # Neighbors in memory may lie apart in the residual. And a short block must end its piece, since
-    # a kernel cuts a piece into whole blocks from its start.
-    continues = (
-        (np.diff(offsets) == BLOCK) & (np.diff(positions) == BLOCK) & (lengths[:-1] == BLOCK)
-    )
-    firsts = np.flatnonzero(np.append(True, ~continues))
+    firsts = piece_starts(blocks)
     start = int(offsets.min())
     stop = int((offsets + lengths).max())
     columns = firsts, offsets[firsts] - start, positions[firsts], np.add.reduceat(lengths, firsts)

@@ -168,7 +168,7 @@ class Code(NamedTuple):
         return 4 * int(self.pieces[:, -1].sum())  # the last column is the length
 
     def table(self) -> Array:
-        """Return the pieces and the terms as one array, which a kernel on a GPU can read too."""
+        """Return the pieces and the terms as one array."""
         return wire.table(self.pieces, [term.start for term in self.terms])
 
 
@@ -281,7 +281,6 @@ class OnNode(NamedTuple):
         root: a local rank.
         out: a reduce-scatter with `out` only reads the span, and writes this rank's chunk there.
         divisor: of a reduce-scatter's result.
-        joins: whether it may run at once with the step before it; equal on the node's ranks.
         windows: the owners' chunks, if they are not the whole span in equal parts (columns.py).
         lag: so many of the latest steps of this kind may be unfinished afterwards; empty ones do
             not count. Until all have finished, every step on the node has one (running_chain.py).
@@ -294,7 +293,6 @@ class OnNode(NamedTuple):
     root: int
     out: Span | None = None
     divisor: int = 1
-    joins: bool = False
     windows: Windows | None = None
     lag: int | None = None
 
@@ -440,11 +438,9 @@ class Pacing(NamedTuple):
         segment_bytes: the longest message that is folded or forwarded.
         depth: how many segments a rank sends, and receives, ahead of the one that it folds.
         copy_bytes: the longest message that is only stored, if that is more.
-        block_bytes: the longest block or stage of a GPU; 0 for those that suit a CPU's cache.
+        block_bytes: the longest block of a GPU; 0 for those that suit a CPU's cache.
         overlaps: whether the executor moves messages during a collective on the node, and knows
             its windows and its lag. Only the native executor does.
-        in_rounds: whether all messages of a wire format's round end before the next step, as those
-            of a group of NCCL do.
         column_bytes: the shortest column on which a node works between the steps of its rails
             (columns.py); 0 where the cores themselves move the messages, so that nothing is gained.
     """
@@ -454,13 +450,7 @@ class Pacing(NamedTuple):
     copy_bytes: int = 0
     block_bytes: int = 0
     overlaps: bool = False
-    in_rounds: bool = False
     column_bytes: int = 0
-
-    @property
-    def is_for_gpu(self) -> bool:
-        """Whether few long steps are better than many that stay in a cache."""
-        return self.block_bytes > 0
 
     @property
     def longest_copy(self) -> int:
@@ -623,19 +613,6 @@ class Builder:
         else:
             self.wait_for_all()
         self.steps.append(OnNode(kind, span, itemsize, owners, root, out, divisor))
-
-    def on_node_each(
-        self, kind: str, spans: Sequence[Span], itemsize: int, owners: Sequence[int]
-    ) -> None:
-        """Add an `OnNode` for each of some disjoint spans, which no message touches.
-
-        The later steps are marked as joining the first, so that GPUs synchronize once for all.
-        """
-        for index, span in enumerate(spans):
-            if index:
-                self.steps.append(OnNode(kind, span, itemsize, owners, 0, joins=True))
-            else:
-                self.on_node(kind, span, itemsize, owners, 0)
 
     def fetch(self, step: Fetch) -> None:
         """Add a `Fetch`, after all messages have ended.

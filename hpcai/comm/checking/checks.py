@@ -359,11 +359,13 @@ def bucket_problem(
         )
     xp = namespace(runs[0])
     f32 = np.dtype(np.float32)  # comparing with the scalar type would convert it for each array
+    has_16_bits = xp is not np and runs[0].dtype in (bfloat16, np.float16)
+    of_runs = runs[0].dtype if has_16_bits else f32
     for x in arrays:
         is_plain = isinstance(x, xp.ndarray) and (
             x.flags.carray if xp is np else x.flags.c_contiguous
         )
-        if not is_plain or x.dtype != f32:
+        if not is_plain or x.dtype != (f32 if x is residual else of_runs):
             return ValueError(
                 f"{call.form} expected contiguous, writeable f32 arrays on one device, got "
                 f"{x.dtype}{list(x.shape)}"

@@ -25,8 +25,8 @@ ACTIONS = (
     *("SEND", "RECEIVE", "MESSAGE_WAIT", "NCCL_REDUCE", "NCCL_ALLGATHER", "NCCL_GROUP", "CALLBACK"),
 )
 VALUES = (
-    *("ZERO", "STREAM", "WORK_NUMBER", "RANDOM_KEY", "SOURCE", "RESULT", "RESIDUAL"),
-    *("SCRATCH", "WORKSPACE", "WORKSPACE_BASES", "STAGING", "STAGING_EVENT"),
+    *("ZERO", "STREAM", "WORK_NUMBER", "RANDOM_KEY", "SOURCE", "RESULT", "FACTOR"),
+    *("SCRATCH", "WORKSPACE", "WORKSPACE_BASES", "STAGING", "STAGING_EVENT", "ARRAY_TABLE"),
 )
 ARRAY_VALUES = 3
 
@@ -39,8 +39,12 @@ ALLOCATION_ALIGNMENT = 256
 VALUE = 1 << 64
 """An operand is the index of its value times this, plus its constant."""
 
-STREAM, WORK_NUMBER, RANDOM_KEY, SOURCE, RESULT, RESIDUAL = range(VALUE, 7 * VALUE, VALUE)
+STREAM, WORK_NUMBER, RANDOM_KEY, SOURCE, RESULT, FACTOR = range(VALUE, 7 * VALUE, VALUE)
 SCRATCH, WORKSPACE, WORKSPACE_BASES, STAGING, STAGING_EVENT = range(7 * VALUE, 12 * VALUE, VALUE)
+ARRAY_TABLE = 12 * VALUE
+
+MAX_INLINE_BYTES = 64 << 10
+"""CUDA puts an upload of up to this size into the stream itself, so the host does not wait."""
 
 
 class Buffer(NamedTuple):
@@ -142,6 +146,18 @@ class ActionList:
         """Upload a kernel's table, and return its address. A replay then uploads nothing."""
         self.kept.append(self.xp.asarray(numbers))
         return int(self.kept[-1].data.ptr)
+
+    def array_table(self, count: int) -> int:
+        """Append the upload of the values of the call's arrays, and return their address.
+
+        A kernel that reads them there serves any number of arrays, wherever they lie.
+        """
+        table = self.xp.empty(ARRAY_VALUES * count, "u8")
+        self.kept.append(table)
+        for start in range(0, table.nbytes, MAX_INLINE_BYTES):
+            nbytes = min(MAX_INLINE_BYTES, table.nbytes - start)
+            self.copy(table.data.ptr + start, ARRAY_TABLE + start, nbytes)
+        return int(table.data.ptr)
 
     @contextlib.contextmanager
     def scratch(self, nbytes: int) -> Iterator[Buffer]:

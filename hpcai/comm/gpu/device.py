@@ -6,7 +6,6 @@ and routes.py asks the Device for the ways that it has.
 
 from __future__ import annotations
 
-import functools
 import os
 from collections.abc import Sequence
 from typing import Any, Protocol
@@ -201,15 +200,10 @@ class Device:
             raise UsageError(f'algorithm="nccl" is not possible here: {self.nccl}; use "auto"')
         return self.nccl
 
-    def links(self, by_nccl: bool) -> schedules.GpuLinks:
-        """Return how a schedule reaches the other ranks. The first use of each is collective."""
+    def links(self) -> schedules.GpuLinks:
+        """Return how a schedule reaches the other ranks. The first use is collective."""
         comm = self.comm
         neighbors = comm.layout.nodes[comm.layout.node_of(comm.rank)]
-        if by_nccl:
-            nccl = self.require_nccl()
-            fence = functools.partial(nccl.add_fence, neighbors)
-            node = self.node._replace(fence=fence) if self.node else None
-            return schedules.GpuLinks(self.executor, schedules.NCCL_PACING, node, nccl=nccl)
         staged: Sequence[int] = neighbors if self.peers is None else ()  # MPI would need IPC too
         if len(staged) < comm.size and not self.mpi_takes_gpus:
             staged = range(comm.size)

@@ -1,7 +1,9 @@
-"""The two doors by which a call on GPU arrays reaches the executor.
+"""The doors by which a call on GPU arrays reaches the executor.
 
     repeat      a plain array of cupy or PyTorch, in a call like an earlier one; it checks no more
     collective  the slow door, for first calls, other libraries, odd types and mixed devices
+
+A mean in a wire format has one door, `wire_mean`.
 
 An array is *plain* if it lies on the communicator's GPU, in C order, aligned to its elements.
 """
@@ -22,9 +24,10 @@ from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.checking import checks
 from hpcai.comm.checking.checks import CallRecord
 from hpcai.comm.executors.plan_cache import Plan
-from hpcai.comm.gpu import memory, pinned, routes
+from hpcai.comm.gpu import memory, pinned, routes, wire_route
 from hpcai.comm.gpu.device import Device, DeviceComm, device_of
 from hpcai.comm.gpu.executor import AddActions, PreparedCall
+from hpcai.comm.gpu.wire_tables import WireMean, mean_of_runs
 from hpcai.comm.watchdog import streams
 from hpcai.common import log
 from hpcai.common.xp import Array, copy_into, namespace, on_host, to_host
@@ -140,7 +143,7 @@ def collective(comm: DeviceComm, call: CallRecord) -> None:
                 _reduce_converted(comm, call)
     elif device := _device_for(comm, call):
         key = kind, op, root, algorithm, (x.dtype, x.shape), checks.is_fortran(x)
-        record = call._replace(x=_template(x), choice=int(root))
+        record = call._replace(x=foreign.unowned(x), choice=int(root))
         add_actions = functools.partial(routes.add_collective, device, record)
         with _made_plain(device, [checks.flat(x)]) as arrays:
             _run(device, key, record, add_actions, arrays)
@@ -155,25 +158,57 @@ def compressed_mean(
     residual: Array | None,
     key: int,
     by_nccl: bool,
-    uncoded: Sequence[Array] = (),
 ) -> None:
     """As Communicator.compressed_mean, for valid GPU arrays."""
-    others = "".join(f", and {x.size} of {x.dtype} exactly" for x in uncoded)
-    record = CallRecord(checks.COMPRESSED, _template(runs[0]), "", call.description + others)
-    algorithm = comm.dispatch.algorithm
-    if device := _device_for(comm, record):
-        beside = [x for x in uncoded if x.size and comm.size > 1]
-        exact = [CallRecord("allreduce", _template(x), "mean", 0, algorithm) for x in beside]
-        add_actions = functools.partial(routes.add_compressed, device, call, by_nccl, exact)
-        form = call, by_nccl, others, runs[0].shape
-        with _made_plain(device, [residual, *runs, *beside]) as (plain_residual, *arrays):
-            _run(device, form, record, add_actions, arrays, plain_residual, key)
+    record = CallRecord(checks.COMPRESSED, foreign.unowned(runs[0]), "", call.description)
+    if _device_for(comm, record):
+        mean = mean_of_runs(call, runs[0].dtype)
+        wire_mean(comm, mean, [*runs, residual], key, by_nccl=by_nccl, record=record)
     if comm.dispatch.mixes_gpu_and_host:
-        with comm.guard.nested():
-            with on_host([residual, *runs]) as (host_residual, *host_runs):
-                comm.compressed_mean(call, host_runs, host_residual, key)
-            for x in uncoded:
-                comm.collective("allreduce", x, "mean", 0, algorithm)
+        with comm.guard.nested(), on_host([residual, *runs]) as (host_residual, *host_runs):
+            comm.compressed_mean(call, host_runs, host_residual, key)
+
+
+def wire_mean(
+    comm: DeviceComm,
+    mean: WireMean,
+    arrays: list[Any],
+    key: int,
+    factor: float = 1.0,
+    by_nccl: bool = False,
+    record: CallRecord | None = None,
+) -> None:
+    """Replace contiguous GPU arrays that do not overlap by their means, within the guard.
+
+    Args:
+        arrays: those of `mean`, and then the residual of each bucket, or None.
+        key, by_nccl: as for Communicator.compressed_mean.
+        factor: multiplies this rank's arrays, if `mean` is weighted.
+        record: what the ranks compare, if others may have host arrays.
+    """
+    device = comm.dispatch.device or device_of(comm, namespace(arrays[0]))
+    gpu = device.gpu.id
+    addresses = []
+    for x in arrays:
+        if x is None or not x.size:
+            addresses.append(0)
+        elif x.data.device_id == gpu and not x.data.ptr % x.itemsize:
+            addresses.append(x.data.ptr)
+        else:
+            with _made_plain(device, arrays) as plain:
+                wire_mean(comm, mean, plain, key, factor, by_nccl, record)
+            return
+    executor = device.executor
+    kind = mean, by_nccl, record and record.x.shape, comm.guard.owner, comm.guard.thread
+    if (plan := executor.calls.get(kind)) is None:
+        record = record or CallRecord(checks.COMPRESSED, None, "", mean.description)
+        add_actions = functools.partial(wire_route.add_mean, device, mean, by_nccl)
+        prepared = PreparedCall(record, comm.dispatch.comparison(record), add_actions)
+        plan = executor.calls.keep(kind, Plan(prepared))
+    values = key, 0, 0, int(np.float32(factor).view(np.uint32))
+    executor.run(
+        plan.routine, arrays, addresses, device.xp.cuda.get_current_stream(gpu).ptr, values
+    )
 
 
 def _device_for(comm: DeviceComm, call: CallRecord) -> Device | None:
@@ -197,8 +232,6 @@ def _run(
     record: CallRecord,
     add_actions: AddActions,
     arrays: list[Array],
-    residual: Array | None = None,
-    random_key: int = 0,
 ) -> None:
     """Run a call on plain arrays and the current stream, and keep it for `repeat`."""
     guard = device.comm.guard
@@ -209,15 +242,7 @@ def _run(
         prepared = PreparedCall(record, device.comm.dispatch.comparison(record), add_actions)
         plan = executor.calls.keep(key, Plan(prepared))
     addresses = [x.data.ptr if x.size else 0 for x in arrays]  # type: ignore[attr-defined]
-    values = random_key, 0, 0, 0 if residual is None else address(residual)
-    executor.run(plan.routine, arrays, addresses, device.xp.cuda.get_current_stream().ptr, values)
-
-
-def _template(x: Any) -> Any:
-    """Return a GPU array with the shape, dtype and order of `x`, which keeps no memory."""
-    xp = namespace(x)
-    nowhere = xp.cuda.UnownedMemory(x.data.ptr, 0, None, x.data.device_id)
-    return xp.ndarray(x.shape, x.dtype, xp.cuda.MemoryPointer(nowhere, 0), x.strides)
+    executor.run(plan.routine, arrays, addresses, device.xp.cuda.get_current_stream().ptr)
 
 
 @contextlib.contextmanager

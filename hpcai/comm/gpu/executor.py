@@ -85,7 +85,7 @@ class GpuExecutor:
         locator: finds arrays in symmetric memory; peers.py replaces it by one that knows some.
         workspace: its address, and that of its table of bases.
         last_work: its event follows all work of the calls so far.
-        side_streams: for copies beside kernels. They do not wait for the default stream.
+        side_streams: for copies and messages beside kernels. They ignore the default stream.
     """
 
     def __init__(self, dispatch: Dispatch, xp: Any):
@@ -146,7 +146,7 @@ class GpuExecutor:
 
         Args:
             owners: the arrays, which are kept if the call fails.
-            values: RANDOM_KEY, SOURCE, RESULT and RESIDUAL.
+            values: RANDOM_KEY, SOURCE, RESULT and FACTOR.
         Returns: False, with nothing done, if other ranks have passed host arrays.
         """
         kind = call.record.kind
@@ -264,7 +264,7 @@ class GpuExecutor:
             _abandoned.append((owners, self._scratch[:], self._staging.current))
         runtime = self._xp.cuda.runtime
         with self._gpu, contextlib.suppress(runtime.CUDARuntimeError):  # which may be the failure
-            for side in self.side_streams:  # later work must not overtake their copies
+            for side in self.side_streams:  # later work must not overtake theirs
                 copied = side.record()
                 runtime.streamWaitEvent(stream, copied.ptr)
             runtime.eventRecord(self.last_work.event.ptr, stream)

@@ -17,7 +17,7 @@ import threading
 import time
 import warnings
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
@@ -26,7 +26,7 @@ import numpy as np
 from hpcai.comm.base import votes
 from hpcai.comm.base.protocols import Transport
 from hpcai.comm.checking.checks import CallRecord
-from hpcai.comm.gpu.actions import ALIGNMENT, ActionList, Buffer
+from hpcai.comm.gpu.actions import ALIGNMENT, STREAM, ActionList, Buffer
 from hpcai.comm.gpu.peers import GpuSetupError, run_on_all
 from hpcai.comm.launch import host, visible_gpus
 from hpcai.comm.transport.mpi import deadlines
@@ -67,6 +67,8 @@ START_ADVICE = (
 
 BYTE = np.dtype(np.uint8)
 
+ArraysAt = Callable[[Sequence[int]], list[Any]]
+
 
 class NcclMessage(NamedTuple):
     """Bytes that this rank sends to a peer, or receives from it."""
@@ -78,13 +80,22 @@ class NcclMessage(NamedTuple):
 
 
 class Carrier(Protocol):
-    """Another library's communicator of NCCL. Its calls are queued on cupy's current stream."""
+    """Another library's communicator of NCCL.
 
-    def collective(self, kind: str, x: Any, op: str) -> None:
-        """Run an all-reduce, a reduce-scatter or an all-gather in place, on equal chunks."""
+    Its methods return a list's callback, which takes addresses. `arrays_at` turns them into cupy's
+    arrays. The callback keeps what it makes of these while the addresses stay the same.
+    """
 
-    def exchange(self, sends: Sequence[Any], receives: Sequence[Any]) -> None:
-        """Move these messages at the same time. Each is an array, and the rank at the other end."""
+    def collective(self, kind: str, op: str, arrays_at: ArraysAt) -> Callable[..., None]:
+        """Prepare an all-reduce, a reduce-scatter or an all-gather in place, on equal chunks."""
+
+    def exchange(
+        self, peers: Sequence[tuple[int, bool]], arrays_at: ArraysAt
+    ) -> Callable[..., None]:
+        """Prepare messages that move at the same time. The callback first takes their stream.
+
+        peers: of each message, the other rank and whether this one sends.
+        """
 
 
 class Nccl:
@@ -154,7 +165,7 @@ class Nccl:
                     for peer in range(self._size)
                     if peer != self._rank
                 ]
-                self.carrier.add_exchange(actions, messages)
+                self.carrier.add_exchange(actions, messages, STREAM)
         elif kind == "allgather" or dtype == bfloat16:
             self.carrier.add_collective(actions, kind, x, nbytes, dtype if op else BYTE, op)
         elif op in ("max", "min") and dtype.kind == "f":
@@ -169,19 +180,9 @@ class Nccl:
             if op == "mean":
                 actions.launch(kernels.divide(x.address, nbytes, dtype, self._size))
 
-    def add_fence(self, ranks: Sequence[int], actions: ActionList) -> None:
-        """Append a barrier of these ranks' GPUs, as messages whose bytes nobody reads."""
-        with actions.scratch(len(ranks) * ALIGNMENT) as rows:
-            row_of = {rank: rows.at(i * ALIGNMENT) for i, rank in enumerate(ranks)}
-            messages = [
-                NcclMessage(row_of[self._rank if is_sent else peer], ALIGNMENT, peer, is_sent)
-                for is_sent in (False, True)
-                for peer in ranks
-                if peer != self._rank
-            ]
-            self.carrier.add_exchange(actions, messages)
-
-    def add_exchange(self, actions: ActionList, messages: Sequence[NcclMessage]) -> None:
+    def add_exchange(
+        self, actions: ActionList, messages: Sequence[NcclMessage], stream: int
+    ) -> None:
         """Append messages that move at the same time. Those that are not aligned go by a copy."""
         with contextlib.ExitStack() as stack:
             aligned = [
@@ -193,11 +194,11 @@ class Nccl:
             copied = [pair for pair in zip(messages, aligned, strict=True) if pair[0] != pair[1]]
             for one, copy in copied:
                 if one.is_sent:
-                    actions.copy(copy.buffer.address, one.buffer.address, one.nbytes)
-            self.carrier.add_exchange(actions, aligned)
+                    actions.copy(copy.buffer.address, one.buffer.address, one.nbytes, stream)
+            self.carrier.add_exchange(actions, aligned, stream)
             for one, copy in copied:
                 if not one.is_sent:
-                    actions.copy(one.buffer.address, copy.buffer.address, one.nbytes)
+                    actions.copy(one.buffer.address, copy.buffer.address, one.nbytes, stream)
 
 
 class BorrowedCarrier:
@@ -211,31 +212,28 @@ class BorrowedCarrier:
         self, actions: ActionList, kind: str, x: Buffer, nbytes: int, dtype: np.dtype, op: str
     ) -> None:
         """As OwnCarrier.add_collective."""
-
-        def run(address: int) -> None:
-            self._carrier.collective(kind, self._bytes_at(address, nbytes).view(dtype), op)
-
+        arrays_at = functools.partial(self._arrays_at, [nbytes], dtype)
         actions.may_block = True
-        actions.callback(run, x.address)
+        actions.callback(self._carrier.collective(kind, op, arrays_at), x.address)
 
-    def add_exchange(self, actions: ActionList, messages: Sequence[NcclMessage]) -> None:
+    def add_exchange(
+        self, actions: ActionList, messages: Sequence[NcclMessage], stream: int
+    ) -> None:
         """As OwnCarrier.add_exchange."""
-
-        def run(*addresses: int) -> None:
-            sends: list[Any] = []
-            receives: list[Any] = []
-            for one, address in zip(messages, addresses, strict=True):
-                message = self._bytes_at(address, one.nbytes), one.peer
-                (sends if one.is_sent else receives).append(message)
-            self._carrier.exchange(sends, receives)
-
+        arrays_at = functools.partial(self._arrays_at, [one.nbytes for one in messages], BYTE)
+        run = self._carrier.exchange([(one.peer, one.is_sent) for one in messages], arrays_at)
         actions.may_block = True
-        actions.callback(run, *(one.buffer.address for one in messages))
+        actions.callback(run, stream, *(one.buffer.address for one in messages))
 
-    def _bytes_at(self, address: int, nbytes: int) -> Any:
+    def _arrays_at(self, sizes: list[int], dtype: np.dtype, addresses: Sequence[int]) -> list[Any]:
+        """Return arrays of so many bytes, which keep no memory."""
         cuda = self._xp.cuda
-        unowned = cuda.UnownedMemory(address, nbytes, None, cuda.get_device_id())
-        return self._xp.ndarray(nbytes, BYTE, cuda.MemoryPointer(unowned, 0))
+        arrays = []
+        for address, nbytes in zip(addresses, sizes, strict=True):
+            unowned = cuda.UnownedMemory(address, nbytes, None, cuda.get_device_id())
+            pointer = cuda.MemoryPointer(unowned, 0)
+            arrays.append(self._xp.ndarray(nbytes // dtype.itemsize, dtype, pointer))
+        return arrays
 
 
 _idle: dict[tuple[bytes, int, int, int], Any] = {}
@@ -356,10 +354,12 @@ class OwnCarrier:
             actions.add("NCCL_REDUCE", function, self.comm.comm, x.address, chunk, *how)
         self._take_turn(actions)
 
-    def add_exchange(self, actions: ActionList, messages: Sequence[NcclMessage]) -> None:
+    def add_exchange(
+        self, actions: ActionList, messages: Sequence[NcclMessage], stream: int
+    ) -> None:
         """Append messages that move at the same time, as one kernel."""
         functions = self._functions
-        operands = [functions["ncclGroupStart"], functions["ncclGroupEnd"], self.comm.comm]
+        operands = [functions["ncclGroupStart"], functions["ncclGroupEnd"], self.comm.comm, stream]
         for buffer, nbytes, peer, is_sent in messages:
             function = functions["ncclSend" if is_sent else "ncclRecv"]
             operands += function, buffer.address, nbytes, peer

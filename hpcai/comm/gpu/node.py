@@ -3,8 +3,6 @@
 Symmetric arrays are worked on in place. Other memory passes through a segment of each rank, piece
 by piece, unless the caller has moved it into the workspace (workspace.py).
 
-In a wire format over NCCL the hosts do not meet either: the GPUs wait for each other in a *fence*.
-
 A *symmetric* array lies in a *block* that all GPUs of the node have mapped, by CUDA IPC; a
 *segment* is a buffer of that kind. A GPU may touch the others' memory after their event `ready`,
 and reuse its own after their event `finished`. The hosts *meet* in a barrier between recording an
@@ -13,11 +11,10 @@ event and waiting for it, since a stream waits only for what has been recorded a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from hpcai.comm.algorithms import schedule
-from hpcai.comm.algorithms.schedule import Span
 from hpcai.comm.gpu import direct, peers
 from hpcai.comm.gpu.actions import STREAM, ActionList, Buffer
 from hpcai.comm.gpu.direct import NodeCall
@@ -52,52 +49,32 @@ class SegmentPiece(NamedTuple):
 class NodeGpus(NamedTuple):
     """Appends one rank's part in the collectives of its node to a list of actions.
 
-    Attributes:
-        copy_stream: fills and empties the segments beside the kernels.
-        fence: appends a barrier of the node's GPUs, which replaces events and meetings; or None.
+    copy_stream: fills and empties the segments beside the kernels.
     """
 
     peers: peers.Peers
     copy_stream: int
-    fence: Callable[[ActionList], None] | None = None
 
-    def add(
-        self,
-        actions: ActionList,
-        buffer: Buffer,
-        spans: Sequence[Span],
-        call: NodeCall,
-        shares_fence: bool = False,
-    ) -> None:
-        """Append a collective on each of these spans of a buffer.
-
-        shares_fence: whether the fence of the same step on another array serves this one too.
-        """
-        parts = [(buffer.at(span.start), span.nbytes // call.itemsize) for span in spans]
-        if buffer.bases is None:
-            for x, n in parts:
-                self._through_segments(actions, x.address, n, call)
+    def add(self, actions: ActionList, x: Buffer, n: int, call: NodeCall) -> None:
+        """Append a collective on n elements."""
+        if x.bases is None:
+            self._through_segments(actions, x.address, n, call)
             return
-        # From a reduce-scatter to its all-gather, only a chunk's owner touches it on any GPU, so
-        # fences may be left out. Events may not: a meeting must lie between a wait for one and its
-        # next record, and each of the two barriers is that meeting for the other.
-        if not self.fence or (call.kind != "allgather" and not shares_fence):
-            self._barrier(actions, self.peers.ready)
-        for x, n in parts:
-            self._launch(actions, x, n, call)
+        self.barrier(actions, self.peers.ready)
+        self._launch(actions, x, n, call)
         # Other GPUs write this rank's array too, so later work must wait for their kernels.
-        if not self.fence or (call.kind != "reduce_scatter" and not shares_fence):
-            self._barrier(actions, self.peers.finished)
+        self.barrier(actions, self.peers.finished)
 
     def _launch(self, actions: ActionList, x: Buffer, n: int, call: NodeCall) -> None:
         transport = self.peers.transport
         actions.launch(direct.launch_of(call, x, n, transport.rank, transport.size))
 
-    def _barrier(self, actions: ActionList, events: RankEvents) -> None:
-        """Make the call's stream wait for the work that all ranks have queued so far."""
-        if self.fence:
-            self.fence(actions)
-            return
+    def barrier(self, actions: ActionList, events: RankEvents) -> None:
+        """Make the call's stream wait for the work that all ranks have queued so far.
+
+        A call takes `ready` and `finished` by turns: a meeting must lie between a wait for an event
+        and its next record, and each of the two barriers is that meeting for the other.
+        """
         actions.record(events.own.ptr)
         actions.add("MEET")
         for event in events.others:
@@ -138,9 +115,9 @@ class NodeGpus(NamedTuple):
                 actions.record(event)
                 actions.wait_on_stream(event, self.copy_stream)
                 copy_around(index, self.copy_stream)
-            self._barrier(actions, self.peers.ready)
+            self.barrier(actions, self.peers.ready)
             self._launch(actions, halves[index % 2], piece.n, call)
-            self._barrier(actions, self.peers.finished)
+            self.barrier(actions, self.peers.finished)
             if overlaps:
                 actions.record(event, self.copy_stream)
                 actions.wait_on_stream(event)

@@ -2,7 +2,7 @@
 
 Folds, copies and the collectives of a node are queued on one stream, in order. MPI knows nothing of
 streams. So before a round of messages starts, the host waits for the last queued step that touches
-their bytes, and for nothing later. NCCL's messages are queued on the stream too, and need no wait.
+their bytes, and for nothing later.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ import numpy as np
 
 from hpcai.comm.algorithms.schedule import (
     Await,
-    Code,
     Copy,
     Fold,
     OnNode,
@@ -44,19 +43,6 @@ class Copies(NamedTuple):
     cast: str
 
 
-class NodeSteps(NamedTuple):
-    """Collectives on a node that differ only in their spans, and share their events."""
-
-    first: OnNode
-    spans: list[Span]
-
-
-class NcclGroup(NamedTuple):
-    """Queue a round of messages as one kernel of NCCL."""
-
-    messages: Sequence[Send | Receive]
-
-
 class Download(NamedTuple):
     """Copy what these sends will send to pinned memory, and wait for the copies on the host.
 
@@ -82,7 +68,7 @@ class AwaitGpu(NamedTuple):
     """Wait on the host for the oldest event that it has not waited for."""
 
 
-Queued = Fold | Copy | Code | NodeSteps | Copies | NcclGroup | Upload | Record
+Queued = Fold | Copy | OnNode | Copies | Upload | Record
 Action = Send | Receive | Await | Queued | Download | AwaitGpu
 
 DOWNLOAD_BYTES = 2 << 20
@@ -101,11 +87,11 @@ EARLIER_WORK = _Access(0, (), ())
 """The work before the call, which may have touched anything."""
 
 
-def plan(steps: Iterable[Step], staged: Container[int], by_nccl: bool = False) -> list[Action]:
+def plan(steps: Iterable[Step], staged: Container[int], is_idle: bool = False) -> list[Action]:
     """Return the actions for the steps of a schedule without an opening.
 
     staged: the peers whose messages pass through pinned memory.
-    by_nccl: whether NCCL carries all other messages. The schedule must be paced `in_rounds`.
+    is_idle: whether the host knows that no earlier work still touches the steps' bytes.
 
     >>> first, second = Span(0, 0, 8), Span(0, 8, 16)
     >>> steps = [Fold(first, first, first, 1), Fold(second, second, second, 1)]
@@ -113,10 +99,8 @@ def plan(steps: Iterable[Step], staged: Container[int], by_nccl: bool = False) -
     >>> [type(action).__name__ for action in plan(steps, staged=())]
     ['Fold', 'Record', 'Fold', 'AwaitGpu', 'Send', 'Await']
     """
-    actions = _join_steps(steps)
-    if by_nccl:
-        actions = list(_with_groups(actions, staged))
-    return _with_waits(_with_uploads(actions, staged), staged)
+    actions = _with_uploads(_join_packs(steps), staged)
+    return _with_waits(actions, staged, [] if is_idle else [EARLIER_WORK])
 
 
 def cast_of(copy: Copy) -> str:
@@ -167,8 +151,8 @@ def _hull(spans: Sequence[Span]) -> Span:
     return Span(spans[0].buffer, start, stop)
 
 
-def _join_steps(steps: Iterable[Step]) -> list[Action]:
-    """Join consecutive `Pack`s, of which a schedule has one for each node, and `OnNode`s.
+def _join_packs(steps: Iterable[Step]) -> list[Action]:
+    """Join consecutive `Pack`s, of which a schedule has one for each node.
 
     `Await`s among the `Pack`s move to the front.
     """
@@ -189,36 +173,9 @@ def _join_steps(steps: Iterable[Step]) -> list[Action]:
         if batch is not None and not isinstance(step, Await):
             actions.append(batch.action())
             batch = None
-        if not isinstance(step, OnNode):
-            assert isinstance(step, Send | Receive | Await | Fold | Copy | Code)
-            actions.append(step)
-        elif (
-            step.joins
-            and isinstance(actions[-1], NodeSteps)
-            and actions[-1].first.span.buffer == step.span.buffer
-        ):
-            actions[-1].spans.append(step.span)
-        else:
-            actions.append(NodeSteps(step, [step.span]))
+        assert isinstance(step, Send | Receive | Await | Fold | Copy | OnNode)
+        actions.append(step)
     return actions if batch is None else [*actions, batch.action()]
-
-
-def _with_groups(actions: Iterable[Action], staged: Container[int]) -> Iterator[Action]:
-    """Replace each round of messages that are not staged, and their `Await`s, by a group."""
-    group: list[Send | Receive] = []
-    slots = set()
-    for action in actions:
-        if isinstance(action, Send | Receive) and action.peer not in staged:
-            group.append(action)
-            slots.add(action.slot)
-            continue
-        if group:
-            yield NcclGroup(group)
-            group = []
-        if isinstance(action, Await) and action.slot in slots:
-            slots.remove(action.slot)
-        else:
-            yield action
 
 
 def _with_uploads(actions: Iterable[Action], staged: Container[int]) -> Iterator[Action]:
@@ -232,10 +189,14 @@ def _with_uploads(actions: Iterable[Action], staged: Container[int]) -> Iterator
             yield Upload(action.slot, received.pop(action.slot))
 
 
-def _with_waits(unordered: Iterable[Action], staged: Container[int]) -> list[Action]:
-    """Insert a wait before each round that needs queued work, and a `Record` after that work."""
+def _with_waits(
+    unordered: Iterable[Action], staged: Container[int], queued: list[_Access]
+) -> list[Action]:
+    """Insert a wait before each round that needs queued work, and a `Record` after that work.
+
+    queued: the work that the host has not waited for.
+    """
     actions: list[Action] = []
-    queued = [EARLIER_WORK]  # the work that the host has not waited for
     record_positions = set()
 
     def records_event_for(messages: Iterable[Send | Receive]) -> bool:
@@ -259,13 +220,7 @@ def _with_waits(unordered: Iterable[Action], staged: Container[int]) -> list[Act
                 queued.append(_Access(len(actions), (left, right), (out,)))
             case Copy(out, source) | Copies(out, source):
                 queued.append(_Access(len(actions), (source,), (out,)))
-            case Code(values, _, terms, records):
-                queued.append(_Access(len(actions), (values, *terms), (records or values,)))
-            case NodeSteps(_, spans):
-                queued.append(_Access(len(actions), (), spans))
-            case NcclGroup(messages):
-                queued.append(_Access(len(actions), (), [message.span for message in messages]))
-            case Upload(_, span):
+            case OnNode(_, span) | Upload(_, span):
                 queued.append(_Access(len(actions), (), (span,)))
     for position in sorted(record_positions, reverse=True):
         actions.insert(position, Record())

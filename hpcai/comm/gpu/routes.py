@@ -6,19 +6,19 @@
     on several nodes          a schedule, by CUDA-aware MPI or staged      schedules.py
     any, if chosen or tuned   NCCL                                         nccl.py
 
-A wire format is a schedule on any ranks. All this runs once for each kind of call.
+A wire format has a plan of its own on each of these routes (wire_route.py). All this runs once
+for each kind of call.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 import numpy as np
 
 from hpcai.comm.algorithms import node_messages, schedule
-from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import Builder, Call, OnNode, Rail, Schedule, Span
 from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.checking import checks
@@ -27,12 +27,11 @@ from hpcai.comm.executors import cost_model
 from hpcai.comm.executors.python import Routine
 from hpcai.comm.executors.runner import F32, call_of
 from hpcai.comm.gpu import pinned, schedules, workspace
-from hpcai.comm.gpu.actions import RESIDUAL, RESULT, SOURCE, ActionList, Buffer
+from hpcai.comm.gpu.actions import RESULT, SOURCE, ActionList, Buffer
 from hpcai.comm.gpu.device import Device
 from hpcai.comm.gpu.direct import NodeCall
 from hpcai.comm.gpu.node import ELEMENTWISE
 from hpcai.common.xp import FOLD_CODES
-from hpcai.ops import wire
 
 AddInPlace = Callable[[ActionList, Buffer], None]
 """Appends a collective that works in place on a buffer."""
@@ -92,7 +91,7 @@ def _route(device: Device, call: CallRecord) -> tuple[AddInPlace, bool]:
         return partial(_by_hosts, device, call, "mpi"), False
     if algorithm == "node":
         return partial(_on_node, device, call), True
-    links = device.links(by_nccl=False)
+    links = device.links()
     routine = Routine(
         _schedule(device, links, of_schedule, algorithm), dtype, checks.FOLD_NAMES[op]
     )
@@ -110,7 +109,7 @@ def _on_node(device: Device, call: CallRecord, actions: ActionList, home: Buffer
     size = device.comm.size
     fold = _fold_dtype(x.dtype), checks.FOLD_NAMES[op], size if op == "mean" else 1
     node_call = NodeCall(kind, x.itemsize, range(size), root, *fold)
-    device.node.add(actions, home, [Span(schedule.ARRAY, 0, x.nbytes)], node_call)
+    device.node.add(actions, home, x.size, node_call)
 
 
 def _by_hosts(
@@ -135,57 +134,18 @@ def _by_hosts(
     device.bounce_buffer.add(actions, home.address, x.dtype, pieces, work_on)
 
 
-def add_compressed(
-    device: Device,
-    call: CompressedCall,
-    by_nccl: bool,
-    uncoded: Sequence[CallRecord],
-    actions: ActionList,
-    arrays: list[Buffer],
-    has_source: bool,
-) -> None:
-    """Append a call in a wire format, and the exact means beside it. arrays: runs, then those."""
-    lengths = [F32.itemsize * length for length in call.lengths]
-    runs, beside = arrays[: len(lengths)], arrays[len(lengths) :]
-    by_nccl = by_nccl or device.winner(sum(call.lengths) * wire.BITS[call.form] // 8) == "nccl"
-    links = device.links(by_nccl)
-    if links.staged and device.node and device.comm.shares_memory:
-        device.notice(
-            "on one node compressed gradients go through host memory, while those of "
-            '--compress none (compress="none") stay on the GPUs, as all do with '
-            "HPCAI_ALGORITHM=nccl"
-        )
-    way = f"wire format {call.form}, on GPUs{' by NCCL' if by_nccl else ''}"
-    device.comm.dispatch.log.call(call.kind, "mean", F32, sum(lengths), way)
-    routine = Routine(_schedule(device, links, call, ""), F32, "sum")
-    apart = [i for i, run in enumerate(runs) if lengths[i] and run.bases is None]
-    moved: dict[int, Buffer] = {}
-    if apart and device.workspace and _uses_node(routine.schedule):
-        places = device.workspace.places([lengths[i] for i in apart])
-        moved = dict(zip(apart, places, strict=True)) if places else {}
-    for i, place in moved.items():
-        actions.copy(place.address, runs[i].address, lengths[i])
-    homes = [moved.get(i, run) for i, run in enumerate(runs)]
-    schedules.add(actions, links, routine, [Buffer(RESIDUAL), *homes])
-    for i, place in moved.items():
-        actions.copy(runs[i].address, place.address, lengths[i])
-    for exact, x in zip(uncoded, beside, strict=True):
-        add_in_place, _ = _route(device, exact)
-        add_in_place(actions, x)
+def add_sum(device: Device, x: Buffer, nbytes: int, algorithm: str, actions: ActionList) -> None:
+    """Append the all-reduce of f32 values that is part of another call."""
+    template = checks.template(nbytes // F32.itemsize, F32)
+    add_in_place, _ = _route(device, CallRecord("allreduce", template, "sum", 0, algorithm))
+    add_in_place(actions, x)
 
 
-def _schedule(
-    device: Device, links: schedules.GpuLinks, call: Call | CompressedCall, algorithm: str
-) -> Schedule:
+def _schedule(device: Device, links: schedules.GpuLinks, call: Call, algorithm: str) -> Schedule:
     """Return this rank's schedule."""
     comm = device.comm
     runner = comm.dispatch.runner
-    pacing = links.pacing
-    if isinstance(call, CompressedCall) and not pacing.in_rounds:  # else stages overlap nothing
-        record_bytes = cost_model.efficient_bytes(comm.layout, device.constants)
-        stage_bytes = min(record_bytes * 32 / wire.BITS[call.form], pacing.block_bytes)
-        pacing = pacing._replace(block_bytes=max(1, int(stage_bytes)))
-    built = runner.schedule(call, algorithm, pacing, opens=False)
+    built = runner.schedule(call, algorithm, links.pacing, opens=False)
     if links.node is not None:
         return built
     node, local_rank = runner.layout.locate(comm.rank)

@@ -1,4 +1,4 @@
-"""The launches of the kernels of collectives (kernels/cuda/collectives.cu, fold.cu and wire.cu).
+"""The launches of the kernels of collectives: collectives.cu, fold.cu and wire*.cu.
 
 Each function returns a `KernelCall`, which a prepared list keeps (comm/gpu/actions.py). They work
 on addresses, which the schedules have laid out. `bases` is that of a table with an address for each
@@ -138,3 +138,8 @@ def code_wire(direction: str, form: str, table: Any, blocks: int, *arguments: An
     return KernelCall(
         "wire.cu", f"{direction}_wire_{form}", WARP * blocks, (table, blocks, *arguments)
     )
+
+
+def on_stage(name: str, blocks: int, *arguments: int) -> KernelCall:
+    """Run a kernel of wire_stages.cu, which lists the arguments, on so many blocks."""
+    return KernelCall("wire_stages.cu", name, WARP * blocks, arguments)

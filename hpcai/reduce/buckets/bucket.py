@@ -233,7 +233,7 @@ class BucketReducer:
         """Allocate the residuals and states for buckets like x, before the first step.
 
         Args:
-            runs: where the arrays of a wire format lie, if x has only some of them.
+            runs: where the arrays of a wire format lie, if they are not adjacent.
             comm: that of all steps. A GPU then allocates residuals only for what it encodes. On a
                 host the rest takes no memory anyway, since its pages stay unwritten.
         """
@@ -241,8 +241,6 @@ class BucketReducer:
         # Only a wire format takes runs, and such a bucket has one part.
         if runs and first.call:
             first.call = replace(first.call, runs=runs)
-            # x has only the packed arrays. A stand-in gives the full length, and takes no memory.
-            x = namespace(x).broadcast_to(namespace(x).empty(1, x.dtype), (first.where.stop,))
         for part in self.parts:
             # A shorter part is never compressed, so it needs no residual.
             if x[part.where].size >= self.smallest:
@@ -254,33 +252,26 @@ class BucketReducer:
         comm: Collectives,
         apart: Sequence[Array] = (),
         is_finite: bool | None = None,
-        uncoded: Sequence[Array] = (),
     ) -> None:
         """Replace x, flat f32, by its mean over the ranks of `comm`. Collective.
 
         Args:
             apart: the further runs of a wire format, whose first run is x.
-            is_finite: whether all ranks `can_compress`. If not, the mean is exact, and the state
-                stays. None saves the checks, where a NaN ends the run or no residual is kept.
-            uncoded: flat GPU arrays of floats that are averaged too, without compression.
+            is_finite: whether all ranks `can_compress`. If not, the residuals stay as they are.
+                None saves the checks, where a NaN ends the run or no residual is kept.
         """
-        # These arrays join the call of a wire format, which saves the hosts a meeting. If this step
-        # makes no such call, they need all-reduces of their own.
-        if uncoded and not (is_finite and self.is_wire and self._compresses(self.parts[0])):
-            for array in uncoded:
-                comm.allreduce(array, "mean")
-            uncoded = ()
-        # The caller may skip this step, so it must leave no trace in the residuals or the count.
-        if is_finite is False:
+        # The caller may skip this step, so it must leave no trace in the residuals or the state.
+        # A wire format compresses and counts it all the same, since a GPU's host is not told.
+        if is_finite is False and not self.is_wire:
             self._reduce_exactly([x, *apart], comm)
             return
         layout = layout_of(comm)
         # On a GPU, a repetition with the same layout skips the checks of `by_node.prepare`.
         with lengths.in_bucket(repeats=layout is self._last_layout):
             if self._exempt:
-                self._reduce_with_exempt(x, comm, uncoded)
+                self._reduce_with_exempt(x, comm, is_finite)
             else:
-                self._reduce_parts(x, comm, apart, uncoded)
+                self._reduce_parts(x, comm, apart, is_finite)
         # On a GPU those checks cost launches and an all-reduce between the hosts. A step of the
         # warm-up runs no codec, so it has not made them.
         if namespace(x) is not np and self.steps >= self.warmup:
@@ -308,7 +299,7 @@ class BucketReducer:
         for run in runs:
             collective(run, "mean")
 
-    def _reduce_with_exempt(self, x: Array, comm: Collectives, uncoded: Sequence[Array]) -> None:
+    def _reduce_with_exempt(self, x: Array, comm: Collectives, is_finite: bool | None) -> None:
         """Average the exempt slices exactly, and the whole bucket by its codec.
 
         The bucket stays in one piece, so that it can take a reduce-scatter. The exempt slices pass
@@ -318,13 +309,13 @@ class BucketReducer:
         means = comm.allreduce(namespace(x).concatenate(views), "mean")
         for view in views:
             view[:] = 0  # leaves no residual
-        self._reduce_parts(x, comm, (), uncoded)
+        self._reduce_parts(x, comm, (), is_finite)
         for view in views:
             view[:] = means[: view.size]
             means = means[view.size :]
 
     def _reduce_parts(
-        self, x: Array, comm: Any, apart: Sequence[Array], uncoded: Sequence[Array]
+        self, x: Array, comm: Any, apart: Sequence[Array], is_finite: bool | None
     ) -> None:
         """Average each part of a bucket in place; uncompressed if small, or in the warm-up."""
         for part in self.parts:
@@ -339,8 +330,8 @@ class BucketReducer:
                 # Rounding errors average out only if they are independent, so each step, each
                 # repetition within a step and each rank has its own key.
                 key = wire.random_key(self.seed, self.steps, self.repeat * comm.size + comm.rank)
-                more = {"uncoded": uncoded} if uncoded else {}  # only a Communicator takes them
-                comm.compressed_mean(part.call, [values, *apart], part.residual, key, **more)
+                residual = None if is_finite is False else part.residual
+                comm.compressed_mean(part.call, [values, *apart], residual, key)
                 continue
             if not part.is_logged:
                 part.is_logged = True

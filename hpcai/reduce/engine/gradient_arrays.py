@@ -104,14 +104,14 @@ class GradientArrays:
                     f"{spec.name}: expected {specs[index]}, as in the first call, got {spec}; "
                     f"{UNCHANGED_ADVICE}"
                 )
-        _copy_others(slots, self.arrays, not_copied)
+        copy_pairs(slots, self.arrays, not_copied)
 
     def unpack(self, slots: list[Any]) -> None:
         """Copy each slot that is not None to its leaf's array."""
         if self._are_plain_on_gpu:
             _copy_on_gpu(self.arrays, slots, slots)
         else:
-            _copy_others(self.arrays, slots, _copy_plain_arrays(self.arrays, slots))
+            copy_pairs(self.arrays, slots, _copy_plain_arrays(self.arrays, slots))
 
     def finish(self) -> list[Any] | None:
         """Give the arrays back to their libraries.
@@ -229,7 +229,7 @@ def assign(target: Array, source: Array) -> None:
         target[...] = source
 
 
-def _copy_others(targets: list[Any], sources: list[Any], indices: Sequence[int]) -> None:
+def copy_pairs(targets: list[Any], sources: list[Any], indices: Sequence[int]) -> None:
     """Copy these pairs, except those with a None. All pairs on a GPU share one kernel."""
     on_gpu = []
     for index in indices:

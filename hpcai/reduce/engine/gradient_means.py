@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import accumulate
 from math import prod
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -22,15 +22,17 @@ from hpcai.common import arena, log
 from hpcai.common.integers import round_up
 from hpcai.common.xp import Array, accumulation_dtype, namespace, to_library
 from hpcai.errors import UsageError
-from hpcai.ops import foreign, native
-from hpcai.ops.gpu.memory import address
+from hpcai.ops import foreign
 from hpcai.reduce.buckets import residuals
 from hpcai.reduce.buckets.bucket import can_compress
 from hpcai.reduce.buckets.compression import BucketCompression, bucket_reducers
 from hpcai.reduce.buckets.residuals import ResidualSpan
 from hpcai.reduce.engine.gradient_arrays import GradientArrays, GradientSpec, assign
-from hpcai.reduce.engine.overlaps import OverlapFinder
+from hpcai.reduce.engine.overlaps import OverlapFinder, not_separate
 from hpcai.reduce.engine.started import ONE_ORDER_ADVICE, require_same_parameter
+
+if TYPE_CHECKING:
+    from hpcai.reduce.engine.gpu_buckets import ArrayPlaces, GpuBuckets
 
 F32 = np.dtype(np.float32)
 
@@ -59,7 +61,7 @@ MAX_PACKED_FOR_WIRE = 1 << 13
 """The same for a wire format, where an array costs no call unless a node must sum it."""
 
 MAX_PACKED_ON_GPU = 1 << 22
-"""The same on a GPU, where one kernel packs all arrays, and each call costs launches and waits."""
+"""The same on a GPU without a codec, where one kernel packs all arrays, and a call costs more."""
 
 OVERLAP_ADVICE = "arrays must share memory alike on all ranks; first assign x = x.copy()"
 
@@ -120,7 +122,8 @@ class GradientGroup:
 
     Short arrays are packed into buffers, and long ones stay where they lie. Short host arrays
     without a codec travel with the votes. On a node, those of medium length make one call, as a
-    *list*. Arrays with a codec form buckets.
+    *list*. Arrays with a codec form buckets. In a wire format on a GPU nothing is packed, and one
+    call takes all arrays.
 
     Attributes:
         layout: of the flat gradient, to which residuals refer. The buckets come first.
@@ -155,8 +158,17 @@ class GradientGroup:
         for index, spec in enumerate(specs):
             (exact if compression.codec_of(spec.name) == "none" else coded).append(index)
         self.layout = flat_layout([specs[index] for index in coded + exact])
-        self._plan_exact(exact)
-        self._plan_buckets(coded, compression, bucket_bytes)
+        layout = flat_layout([specs[index] for index in coded])
+        self._buckets = arena.buckets(layout, F32.itemsize, bucket_bytes)
+        self.reducers = bucket_reducers(compression, layout, self._buckets, comm.size)
+        self._is_wire = all(reducer.is_wire for reducer in self.reducers)
+        self._gpu_buckets: GpuBuckets | None = None
+        if coded and self._is_wire and xp is not np:
+            self._plan_exact([])
+            self._plan_gpu_buckets(dict(zip(coded, layout.slots, strict=True)))
+        else:
+            self._plan_exact(exact)
+            self._plan_buckets(dict(zip(coded, layout.slots, strict=True)))
         # Calls may come on different streams, and share the buffers and the residuals.
         self._last_use = None if xp is np else gpu_streams.LastUse(dict(vars(self)))
 
@@ -226,60 +238,85 @@ class GradientGroup:
         ]
         return listed if sum(self._sizes[index] for index in listed) >= MIN_LIST_ELEMENTS else []
 
-    def _plan_buckets(
-        self, indices: list[int], compression: BucketCompression, bucket_bytes: int
-    ) -> None:
-        """Cut the arrays with a codec into buckets. Only a wire format takes unpacked ones."""
-        layout = flat_layout([self.specs[index] for index in indices])
-        self._buckets = arena.buckets(layout, F32.itemsize, bucket_bytes)
-        self.reducers = bucket_reducers(compression, layout, self._buckets, self._comm.size)
-        self._is_wire = all(reducer.is_wire for reducer in self.reducers)
-        on_host = MAX_PACKED_ELEMENTS if has_two_levels(self._comm.layout) else MAX_PACKED_FOR_WIRE
-        on_gpu = self._xp is not np
-        longest = MAX_PACKED_ON_GPU if on_gpu else on_host
-        packed = [
-            index
-            for index in indices
-            if not self._is_wire
-            or self._sizes[index] <= longest
-            or self.specs[index].on_gpu != on_gpu
-        ]
+    def _packed_lengths(self, coded: dict[int, arena.Slot]) -> dict[int, int]:
+        """Return the padded length of each array with a codec that a CPU packs.
+
+        Only a wire format takes arrays that are not packed.
+        """
+        has_node = has_two_levels(self._comm.layout)
+        longest = MAX_PACKED_ELEMENTS if has_node else MAX_PACKED_FOR_WIRE
+        return {
+            index: round_up(self._sizes[index], arena.ALIGN)
+            for index in coded
+            if not self._is_wire or self._sizes[index] <= longest
+        }
+
+    def _init_reducers(
+        self, coded: dict[int, arena.Slot], lengths: dict[int, int]
+    ) -> list[ArrayPlaces]:
+        """Give each bucket its runs: one of its packed arrays, and one for each other array."""
+        indices = {slot.name: index for index, slot in coded.items()}
+        all_places = []
+        for bucket, reducer in zip(self._buckets, self.reducers, strict=True):
+            packed: list[tuple[int, int]] = []
+            apart = []
+            places = {}
+            packed_length = 0
+            for index in map(indices.__getitem__, reducer.names):
+                position = coded[index].start - bucket.start
+                if index in lengths:
+                    places[index] = 0, packed_length
+                    packed.append((position, lengths[index]))
+                    packed_length += lengths[index]
+                else:
+                    apart.append(((position, self._sizes[index]),))
+                    places[index] = len(apart), 0
+            # It has the bucket's length, and takes no memory.
+            x = self._xp.broadcast_to(self._xp.zeros(1, F32), (bucket.stop - bucket.start,))
+            reducer.init(x, (tuple(packed), *apart) if apart else (), self._comm)
+            all_places.append(places)
+        return all_places
+
+    def _plan_gpu_buckets(self, coded: dict[int, arena.Slot]) -> None:
+        """Take the CPU's runs, on which the bits depend, although a GPU packs nothing."""
+        from hpcai.reduce.engine.gpu_buckets import GpuBuckets  # ranks on CPUs need none of it
+
+        places = self._init_reducers(coded, self._packed_lengths(coded))
+        self._gpu_buckets = GpuBuckets(
+            self._comm, self.specs, self._xp, self.reducers, places, self._check_finite
+        )
+        self._apart = list(range(len(self.specs)))
+        self._padding = np.empty(0, np.int64)
+
+    def _plan_buckets(self, coded: dict[int, arena.Slot]) -> None:
+        """Make the buffer of the arrays with a codec, and cut it into the buckets."""
+        lengths = self._packed_lengths(coded)
         self._contents: list[_BucketArrays] = []
-        self._apart: list[int] = []
-        if not indices:
+        self._apart = [index for index in coded if index not in lengths]
+        if not coded:
             return
-        # Padding counts in the scale of "sign". So a GPU pads only the arrays that a CPU packs too.
-        lengths = {index: round_up(self._sizes[index], arena.ALIGN) for index in packed}
-        if self._is_wire and on_gpu:
-            lengths |= {i: self._sizes[i] for i in packed if self._sizes[i] > on_host}
-        self._coded = self._pack(packed, F32, lengths=list(lengths.values()))
+        self._coded = self._pack(list(lengths), F32, lengths=list(lengths.values()))
         padding = [
             position
-            for index, end in zip(packed, accumulate(lengths.values()), strict=True)
+            for index, end in zip(lengths, accumulate(lengths.values()), strict=True)
             for position in range(end - lengths[index] + self._sizes[index], end)
         ]
         self._padding = to_library(np.array(padding, np.int64), self._xp)
-
-        places = {
-            slot.name: (index, slot) for index, slot in zip(indices, layout.slots, strict=True)
-        }
         stop = self._coded.size  # the first bucket is the last in memory
-        for bucket, reducer in zip(self._buckets, self.reducers, strict=True):
-            run = []
-            apart = {}
-            for name in reducer.names:
-                index, slot = places[name]
-                position = slot.start - bucket.start
-                if self._slots[index] is None:
-                    apart[index] = ((position, self._sizes[index]),)
-                else:
-                    run.append((position, lengths[index]))
-            x = self._coded[stop - sum(length for _, length in run) : stop]
+        for places in self._init_reducers(coded, lengths):
+            x = self._coded[stop - sum(lengths.get(index, 0) for index in places) : stop]
             stop -= x.size
-            self._contents.append(_BucketArrays(x, list(apart)))
-            self._apart += apart
-            is_whole = x.size == bucket.stop - bucket.start
-            reducer.init(x, () if is_whole else (tuple(run), *apart.values()), self._comm)
+            self._contents.append(_BucketArrays(x, [i for i in places if i not in lengths]))
+
+    def reduce_views(self, arrays: list[Array]) -> bool:
+        """As `reduce`, for views that hpcai has laid out itself, and which need no vote.
+
+        Return False on all ranks, with nothing done, unless they take a wire format on a GPU.
+        """
+        if self._gpu_buckets is None or self._unplaced is not None:
+            return False
+        self._gpu_buckets.mean(arrays)
+        return True
 
     def reduce(
         self, gradients: GradientArrays | None, weight: float | None = None, problem: str = ""
@@ -309,18 +346,28 @@ class GradientGroup:
             problem = str(error)
         means = self._vote(arrays, weight, problem, gradients and gradients.parameter)
         assert gradients is not None
-        factor = 1.0 if weight is None else weight / means[-1].weight
         is_finite = not means[-1].nonfinite
+        if self._gpu_buckets is None:
+            self._reduce_in_turn(arrays, weight, means, is_finite)
+            gradients.unpack(self._slots)
+        else:
+            factor = None if weight is None else weight / means[-1].weight
+            self._gpu_buckets.mean(arrays, factor, bool(self._overlaps), is_finite)
+        if self._unplaced is not None and is_finite:
+            self._deliver(self._unplaced, arrays)
+            self._unplaced = None
 
+    def _reduce_in_turn(
+        self, arrays: list[Array], weight: float | None, means: list[MeanVotes], is_finite: bool
+    ) -> None:
+        """Average what has not traveled with the votes: the list, long arrays, and each bucket."""
+        factor = 1.0 if weight is None else weight / means[-1].weight
         # Memory that arrays share must keep its input until all of them have read it.
         listed = [arrays[i].copy() if self._overlaps else arrays[i] for i in self._listed]
         if listed:
             self._reduce_list(listed, weight, means[0].weight)
 
-        # Short arrays join the call of the first bucket, which saves the hosts a meeting.
-        uncoded = self._on_gpu if self.reducers and self._xp is not np and weight is None else []
-        buffers = [] if uncoded else self._on_gpu
-        for array in (*buffers, *map(arrays.__getitem__, self._long)):
+        for array in (*self._on_gpu, *map(arrays.__getitem__, self._long)):
             dtype = array.dtype if weight is None else accumulation_dtype(array.dtype)
             with _scaled([array], dtype, factor) as (run,):
                 self._comm.allreduce(run, "mean")
@@ -331,15 +378,10 @@ class GradientGroup:
                         self._comm.compressed_mean(self._joined_call, runs, None)
                 for reducer, (packed, apart) in zip(self.reducers, self._contents, strict=True):
                     with _scaled([packed, *map(separate.get, apart)], F32, factor) as (x, *runs):
-                        reducer.reduce(x, self._comm, runs, is_finite, uncoded)
-                    uncoded = []
+                        reducer.reduce(x, self._comm, runs, is_finite)
         if self._overlaps:
             for index, mean in zip(self._listed, listed, strict=True):
                 arrays[index][...] = mean
-        gradients.unpack(self._slots)
-        if self._unplaced is not None and is_finite:
-            self._deliver(self._unplaced, arrays)
-            self._unplaced = None
 
     def _reduce_list(self, arrays: list[Array], weight: float | None, mean_weight: float) -> None:
         """Average the listed arrays. They are weighted as packed ones, and so get the same bits."""
@@ -383,9 +425,11 @@ class GradientGroup:
         return means
 
     def _finds_nonfinite(self, arrays: list[Array]) -> bool:
-        """Search this rank's gradients for values that must not be compressed."""
-        # Only wire formats keep a NaN out of their residuals by themselves.
-        if not self._check_finite and self._is_wire and self._unplaced is None:
+        """Search this rank's gradients for values that must not enter a residual."""
+        # Only wire formats keep a NaN out of their residuals by themselves, and a GPU's kernels
+        # search too. But the host must know when it may deliver the unplaced residuals.
+        searches = self._check_finite and self._gpu_buckets is None
+        if not searches and self._is_wire and self._unplaced is None:
             return False
         # What is coded first is read last, so that it is still in the cache.
         exact = self._listed + self._long + self._joined
@@ -503,18 +547,7 @@ def _separate(arrays: list[Array], indices: list[int]) -> Iterator[dict[int, Arr
 
     Tied weights may share it. Copies that this takes are written back in the end.
     """
-    is_on_host = bool(indices) and namespace(arrays[indices[0]]) is np
-    address_of = native.address if is_on_host else address
-    separate = {}
-    end = 0
-    for start, index in sorted([(address_of(arrays[index]), index) for index in indices]):
-        array = arrays[index]
-        if start >= end and start % array.itemsize == 0 and array.flags.c_contiguous:
-            separate[index] = array
-            end = start + array.nbytes
-        else:
-            separate[index] = array.copy()
-    yield separate
-    for index in indices:
-        if separate[index] is not arrays[index]:
-            arrays[index][...] = separate[index]
+    copies = {index: arrays[index].copy() for index in not_separate(arrays, indices)}
+    yield {index: copies.get(index, arrays[index]) for index in indices}
+    for index in sorted(copies):
+        arrays[index][...] = copies[index]

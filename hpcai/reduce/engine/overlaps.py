@@ -7,6 +7,7 @@ only one.
 from __future__ import annotations
 
 import functools
+from operator import attrgetter
 from types import SimpleNamespace
 from typing import NamedTuple
 
@@ -66,6 +67,24 @@ class OverlapFinder:
             )
             self._found |= _overlaps(tuple(self._names[i] for i in cluster), footprints)
         return self._found
+
+
+def not_separate(arrays: list[Array], indices: list[int]) -> list[int]:
+    """Return the indices of arrays that are not aligned and in C order, or overlap an earlier one.
+
+    Tied weights overlap. All are on the host, or all on a GPU.
+    """
+    is_on_host = bool(indices) and isinstance(arrays[indices[0]], np.ndarray)
+    address_of = native.address if is_on_host else attrgetter("data.ptr")
+    found = []
+    end = 0
+    for start, index in sorted([(address_of(arrays[index]), index) for index in indices]):
+        array = arrays[index]
+        if start >= end and start % array.itemsize == 0 and array.flags.c_contiguous:
+            end = start + array.nbytes
+        else:
+            found.append(index)
+    return found
 
 
 def byte_range(x: Array) -> tuple[int, int]:

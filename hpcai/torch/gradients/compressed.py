@@ -150,8 +150,8 @@ class ParameterReducers:
     def mean(self, gradients: Mapping[torch.Tensor, Any]) -> None:
         """Replace the gradients of some parameters by their means. Collective."""
         comm = self._enter()
-        _take_over_levels(comm)
         if not self._has_engine:
+            _take_over_levels(comm)
             for parameter, x in gradients.items():
                 if x.size >= max(1, self._min_elements):
                     self._reduce_one(comm, x.reshape(-1), parameter)
@@ -165,10 +165,15 @@ class ParameterReducers:
         if self._loaded:
             self._engine.restore(self._engine_state(comm))
             self._loaded = {}
-        names = [self._names[parameter] for parameter in gradients]
-        arrays = GradientArrays(names, list(gradients.values()))
-        key = (*names, *(x.dtype for x in gradients.values()))
-        if key not in self._engine.groups:
+        names = list(map(self._names.__getitem__, gradients))
+        values = list(gradients.values())
+        key = (*names, *map(operator.attrgetter("dtype"), values))
+        groups = self._engine.groups
+        if key in groups and groups[key].reduce_views(values):
+            return
+        _take_over_levels(comm)
+        arrays = GradientArrays(names, values)
+        if key not in groups:
             self._engine.add(key, arrays.describe(), comm, namespace(arrays.arrays[0]), self.caller)
         with np.errstate(all="ignore"):
             self._engine.groups[key].reduce(arrays)

@@ -16,7 +16,6 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hpcai.common import patches
 from hpcai.errors import UsageError
-from hpcai.torch.backend.group import ProcessGroupHpcai
 from hpcai.torch.gradients.hooks import CODED_DTYPES, hook
 
 NO_MODEL_WARNING = (
@@ -108,12 +107,7 @@ class _Models:
         def shard_with_hook(module: Any, *args: Any, **kwargs: Any) -> Any:
             result = shard(module, *args, **kwargs)
             model = module[0] if isinstance(module, list) else module
-            meshes = {p.device_mesh for p in model.parameters() if hasattr(p, "device_mesh")}
-            groups = [group for mesh in meshes for group in mesh.get_all_groups()]
-            obstacle = ""
-            if not all(isinstance(group, ProcessGroupHpcai) for group in groups):
-                obstacle = 'its gradients are compressed only over the backend "hpcai", on CPUs'
-            self._add_hook(model, "FSDP2", obstacle)
+            self._add_hook(model, "FSDP2")
             return result
 
         return shard_with_hook
@@ -123,7 +117,7 @@ class _Models:
         if not self._has_model:
             self._say(NO_MODEL_WARNING)
 
-    def _add_hook(self, model: Any, kind: str, obstacle: str) -> None:
+    def _add_hook(self, model: Any, kind: str, obstacle: str = "") -> None:
         """Register the hook unless something is in its way, and say which."""
         self._has_model = True
         if not obstacle:

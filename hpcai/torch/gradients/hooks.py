@@ -31,7 +31,7 @@ from hpcai.torch.backend import ddp, reductions
 from hpcai.torch.backend.calls import profiled, refusals_as_invalid_call
 from hpcai.torch.backend.group import SUM, ProcessGroupHpcai
 from hpcai.torch.backend.tensors import array
-from hpcai.torch.gradients import other_groups
+from hpcai.torch.gradients import fsdp, other_groups
 from hpcai.torch.gradients.compressed import ParameterReducers, ReducerFactory, by_name, views
 from hpcai.torch.gradients.fsdp import ShardedHook
 from hpcai.torch.gradients.symmetric import BucketMover
@@ -55,8 +55,8 @@ def hook(
     gradient_as_bucket_view=True, so that gradients are not copied either.
 
     Args:
-        model: a DistributedDataParallel over any backend, or a model of `fully_shard` over the
-            backend "hpcai". GPU tensors need cupy.
+        model: a DistributedDataParallel or a model of `fully_shard`, over any backend. GPU tensors
+            need cupy.
         compress: as for `GradientReducer`, such as "int8" or "auto"; or a function that returns a
             reducer (see hpcai.reduce) for a parameter's name and shape. A sharded model keeps no
             residuals, and takes bf16, fp16, fp8, and int8 or int4 with stochastic rounding.
@@ -73,6 +73,7 @@ def hook(
         sharded = [part for part in model.modules() if hasattr(part, "set_custom_reduce_scatter")]
         if sharded:
             sharded_hook = ShardedHook(compress or "none", smallest, seed)
+            fsdp.require_usable_groups(model)
             for module in sharded:
                 module.set_custom_reduce_scatter(sharded_hook)
             return sharded_hook
@@ -90,17 +91,19 @@ def hook(
         smallest = 0  # the function decides what to compress
     else:
         factory = by_name(compress, group.size(), seed=seed, feedback=feedback)
+    is_wire = isinstance(compress, str) and compress in (*wire.BITS, "auto")
     if not isinstance(group, ProcessGroupHpcai):
         # Other codecs would call collectives on a part of the ranks, which the group cannot carry.
-        is_wire = isinstance(compress, str) and compress in (*wire.BITS, "auto")
         group = other_groups.twin(group, model.device, is_flat=on_gpu and not is_wire)
     names = {parameter: name for name, parameter in model.module.named_parameters()}
     reducers = ParameterReducers(
         group.enter, names, factory, smallest, model.bucket_bytes_cap, check_finite
     )
     plain = compress in (None, "none") or (compress == "auto" and len(group.comm.layout.nodes) == 1)
-    kind = GpuHook if on_gpu else Hook
-    new_hook = kind(group, reducers, plain, model, regroups=not callable(compress))
+    if on_gpu:
+        new_hook: Hook = GpuHook(group, reducers, plain, model, host_waits=not is_wire)
+    else:
+        new_hook = Hook(group, reducers, plain, model, regroups=not callable(compress))
     try:
         model.register_comm_hook(None, lambda state, bucket: new_hook.reduce(bucket))
     except RuntimeError as error:
@@ -179,9 +182,10 @@ class Hook:
         # In the first step of a static graph, every bucket claims to be the first.
         is_last = bucket.is_last() or len(self._seen) == self._parameter_count
         is_regrouped = self._regroups and self._compresses(x, parameters)
-        self._buckets.move(self._group, x, is_last, waits=is_regrouped)
+        if x.is_cpu:
+            self._buckets.move(self._group, x, is_last, waits=is_regrouped)
         if is_regrouped:
-            self._ready |= views(self._array(x), parameters)
+            self._ready |= self._views(x, parameters)
         overlaps = self._group.queue.overlaps
         if is_regrouped or not overlaps:
             future = self._last_call.then(partial(_bucket_or_error, x))
@@ -199,6 +203,9 @@ class Hook:
             self._begin_step()
             self._group.queue.take_over()  # backward has freed the cores
         return future
+
+    def _views(self, x: torch.Tensor, parameters: list[torch.Tensor]) -> dict[torch.Tensor, Array]:
+        return views(self._array(x), parameters)
 
     def _submit(self, call: Callable[..., None], written: Any, *arguments: Any) -> Future:
         return self._group.queue.submit(partial(call, written, *arguments), written).get_future()
@@ -223,7 +230,7 @@ class Hook:
                     self._start_mean(self._own_buckets[number])
 
     def _start_mean(self, parameters: list[torch.Tensor]) -> None:
-        gradients = {parameter: self._ready[parameter] for parameter in parameters}
+        gradients = dict(zip(parameters, map(self._ready.__getitem__, parameters), strict=True))
         self._started.append(self._submit(self._compressed.mean, gradients))
 
     def _finish(self, waiting: list[Any], started: list[Future], divisor: int) -> None:
@@ -287,8 +294,7 @@ class GpuHook(Hook):
     """A hook for GPU tensors, whose reductions run on a stream of their own.
 
     They are queued by autograd's thread, so that they have one order with the program's other
-    collectives on all ranks. Before it compresses, the host waits to learn whether the gradients
-    are finite. So each reduction is queued one bucket late, and the GPU has work meanwhile.
+    collectives on all ranks.
     """
 
     def __init__(
@@ -297,10 +303,18 @@ class GpuHook(Hook):
         compressed: ParameterReducers,
         plain: bool,
         model: Any,
-        regroups: bool,
+        host_waits: bool,
     ):
-        """As for `Hook`. group: the twin of the model's."""
-        super().__init__(group, compressed, plain, model, regroups)
+        """As for `Hook`.
+
+        Args:
+            group: the twin of the model's.
+            host_waits: whether the codec makes the host wait for the GPU, as no wire format does.
+                Each reduction is then queued one bucket late, so that the GPU has work meanwhile.
+        """
+        super().__init__(group, compressed, plain, model, regroups=True)
+        self._late_buckets = int(host_waits)
+        self._kept_views: dict[tuple[Any, ...], dict[torch.Tensor, Array]] = {}
         group.queue.overlaps = True  # so buckets are submitted as they come
         self._program_group = model.process_group
         self._stream = other_groups.SharedStream(model.device)
@@ -312,7 +326,7 @@ class GpuHook(Hook):
             self._queued.clear()
         future = super()._start(bucket)
         has_step_ended = not self._seen
-        while len(self._queued) > (0 if has_step_ended else 1):
+        while len(self._queued) > (0 if has_step_ended else self._late_buckets):
             ready, call, call_future, written = self._queued.popleft()
             with self._stream.after(ready):
                 call()
@@ -320,6 +334,13 @@ class GpuHook(Hook):
         if has_step_ended:
             self._stream.join()
         return future
+
+    def _views(self, x: torch.Tensor, parameters: list[torch.Tensor]) -> dict[torch.Tensor, Array]:
+        """Return the views of the step before. They must not keep a rebuilt bucket's memory."""
+        key = x.data_ptr(), x.dtype, *map(id, parameters)
+        if key not in self._kept_views:
+            self._kept_views[key] = views(foreign.unowned(self._array(x)), parameters)
+        return self._kept_views[key]
 
     def _submit(self, call: Callable[..., None], written: Any, *arguments: Any) -> Future:
         future: Future = Future()

@@ -11,8 +11,9 @@ The model's GPU need not be the current one. `torch.cuda.device` selects it for 
 from __future__ import annotations
 
 import contextlib
+import functools
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -35,12 +36,8 @@ OPERATIONS = {
 }
 
 
-def twin(group: dist.ProcessGroup, device: torch.device, is_flat: bool) -> ProcessGroupHpcai:
-    """Return a group of hpcai with the same ranks. Collective.
-
-    is_flat: whether each rank counts as a node, so that all its collectives have all ranks.
-    Raises: UsageError, on all ranks, if MPI has not started them, or they cannot use the device.
-    """
+def require_mpi_ranks() -> None:
+    """Raise UsageError unless MPI has started PyTorch's ranks."""
     size = dist.get_world_size()
     mpi_size = start.world_size() if backends.is_rank() else 1
     if size != mpi_size:
@@ -48,6 +45,15 @@ def twin(group: dist.ProcessGroup, device: torch.device, is_flat: bool) -> Proce
             f"expected ranks that MPI has started, got {size} in PyTorch and {mpi_size} in MPI; "
             f"run {backends.command(size)}"
         )
+
+
+def twin(group: dist.ProcessGroup, device: torch.device, is_flat: bool) -> ProcessGroupHpcai:
+    """Return a group of hpcai with the same ranks. Collective.
+
+    is_flat: whether each rank counts as a node, so that all its collectives have all ranks.
+    Raises: UsageError, on all ranks, if MPI has not started them, or they cannot use the device.
+    """
+    require_mpi_ranks()
     world = start.all_ranks()
     members = torch.zeros(group.size(), dtype=torch.int64, device="cpu")
     members[group.rank()] = world.rank  # the program may number its ranks otherwise
@@ -60,15 +66,15 @@ def twin(group: dist.ProcessGroup, device: torch.device, is_flat: bool) -> Proce
     limit_s = max(comm.transport.timeout_s, torch_groups.timeout_s(group, device.type))
     hpcai_group.set_timeout(timedelta(seconds=timeouts.policy.limit_s or limit_s))
     if device.type != "cpu":
-        cupy = comm.on_all(lambda: _cupy_for(device))
+        cupy = comm.on_all(lambda: cupy_for(device))
         has_messages = f"{device.type}:gloo" not in dist.get_backend_config(group)
         if comm.size > 1 and has_messages:
             with torch.cuda.device(device):
-                device_of(comm, cupy, GroupCarrier(group))
+                device_of(comm, cupy, GroupCarrier(group, device))
     return hpcai_group
 
 
-def _cupy_for(device: torch.device) -> Any:
+def cupy_for(device: torch.device) -> Any:
     """Return cupy. Raises: UsageError unless its kernels can work on this device."""
     if torch.version.hip or device.type in ("xpu", "hpu", "mps"):
         raise UsageError(f"expected tensors on a CPU or on a GPU of NVIDIA, got them on {device}")
@@ -76,34 +82,57 @@ def _cupy_for(device: torch.device) -> Any:
 
 
 class GroupCarrier:
-    """Carries cupy's arrays through a process group, on PyTorch's current stream.
+    """Carries cupy's arrays through a process group.
 
     It is a `Carrier` of comm/gpu/nccl.py. Only PyTorch notices a failure of the group.
     """
 
-    def __init__(self, group: dist.ProcessGroup):
+    def __init__(self, group: dist.ProcessGroup, device: torch.device):
         self._group = group
+        self._stream_at = functools.cache(lambda at: torch.cuda.ExternalStream(at, device))
 
-    def collective(self, kind: str, x: Any, op: str) -> None:
-        """Run an all-reduce, a reduce-scatter or an all-gather in place, on equal chunks."""
+    def collective(
+        self, kind: str, op: str, arrays_at: Callable[..., list[Any]]
+    ) -> Callable[..., None]:
+        """Prepare a collective in place, on PyTorch's current stream, which is the call's."""
         group = self._group
-        whole = torch.from_dlpack(x)
-        if kind == "allgather":
-            chunk = whole.view(group.size(), -1)[group.rank()]
-            group._allgather_base(whole, chunk).wait()
-        else:  # no codec takes a reduce-scatter, and an all-reduce gives its result too
-            dist.all_reduce(whole, OPERATIONS[op], group)
 
-    def exchange(self, sends: Sequence[Any], receives: Sequence[Any]) -> None:
-        """Move these messages as one batch, which takes the communicator of the whole group."""
+        @functools.lru_cache(maxsize=1)
+        def tensor_at(address: int) -> torch.Tensor:
+            return torch.from_dlpack(*arrays_at([address]))
+
+        def run(address: int) -> None:
+            whole = tensor_at(address)
+            if kind == "allgather":
+                chunk = whole.view(group.size(), -1)[group.rank()]
+                group._allgather_base(whole, chunk).wait()
+            else:  # an all-reduce gives the result of a reduce-scatter too
+                dist.all_reduce(whole, OPERATIONS[op], group)
+
+        return run
+
+    def exchange(
+        self, peers: Sequence[tuple[int, bool]], arrays_at: Callable[..., list[Any]]
+    ) -> Callable[..., None]:
+        """Prepare messages as one batch, which takes the communicator of the whole group."""
         group = self._group
-        batch = [
-            dist.P2POp(move, torch.from_dlpack(x), dist.get_global_rank(group, peer), group)
-            for move, messages in ((dist.irecv, receives), (dist.isend, sends))
-            for x, peer in messages
-        ]
-        for work in dist.batch_isend_irecv(batch):
-            work.wait()
+
+        @functools.lru_cache(maxsize=1)
+        def batch_at(*addresses: int) -> list[dist.P2POp]:
+            batch = []
+            for x, (peer, is_sent) in zip(arrays_at(addresses), peers, strict=True):
+                move = dist.isend if is_sent else dist.irecv
+                rank = dist.get_global_rank(group, peer)
+                batch.append(dist.P2POp(move, torch.from_dlpack(x), rank, group))
+            return batch
+
+        def run(stream: int, *addresses: int) -> None:
+            batch = batch_at(*addresses)
+            with torch.cuda.stream(self._stream_at(stream)):
+                for work in dist.batch_isend_irecv(batch):
+                    work.wait()
+
+        return run
 
 
 class SharedStream:

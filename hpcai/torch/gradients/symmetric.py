@@ -59,7 +59,7 @@ class BucketMover:
         is_new = rebuilds != self._rebuilds_at_last_move
         if is_last:
             self._rebuilds_at_last_move = rebuilds
-        if x.is_sparse or not x.is_cpu or not CAN_MOVE:
+        if x.is_sparse or not CAN_MOVE:
             return
         storage = x.untyped_storage()
         if storage.nbytes() != x.numel() * x.element_size():  # in another version of PyTorch

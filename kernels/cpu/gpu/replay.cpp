@@ -98,8 +98,9 @@ public:
 
     // values: as Value lists them. Raises what a signal handler or a callback has raised.
     int replay(const nb::bytes& list, const nb::list& callbacks,
-               const std::array<Word, kValues>& values, const Locator& locator) {
+               const std::array<Word, ARRAY_TABLE>& values, const Locator& locator) {
         values_.assign(values.begin(), values.end());
+        values_.push_back(Word(locator.arrays.data()));
         values_.insert(values_.end(), locator.arrays.begin(), locator.arrays.end());
         const auto* word = reinterpret_cast<const Word*>(list.c_str());
         const Word* const end = word + list.size() / sizeof(Word);
@@ -151,7 +152,7 @@ private:
                 return of_nccl(call(x[0], x[2], x[3], x[4], int(x[5]), int(x[6]), x[1], stream));
             case NCCL_ALLGATHER:
                 return of_nccl(call(x[0], x[2], x[3], x[4], kNcclByte, x[1], stream));
-            case NCCL_GROUP: return nccl_group(stream);
+            case NCCL_GROUP: return nccl_group();
             case CALLBACK: return call_back(callbacks);
         }
         return DONE;
@@ -169,11 +170,11 @@ private:
     }
 
     // The group ends also after an error, or this thread's later calls of NCCL would join it.
-    Status nccl_group(Word stream) {
+    Status nccl_group() {
         const Word* const x = operands_.data();
         int error = call(x[0]);
-        for (std::size_t i = 3; i < operands_.size() && !error; i += 4)
-            error = call(x[i], x[i + 1], x[i + 2], kNcclByte, int(x[i + 3]), x[2], stream);
+        for (std::size_t i = 4; i < operands_.size() && !error; i += 4)
+            error = call(x[i], x[i + 1], x[i + 2], kNcclByte, int(x[i + 3]), x[2], x[3]);
         const int error_of_end = call(x[1]);
         return of_nccl(error ? error : error_of_end);
     }

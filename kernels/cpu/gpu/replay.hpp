@@ -21,7 +21,7 @@ namespace hpcai::cpu::gpu {
     EACH(MESSAGE_WAIT)   /* slot */                                                            \
     EACH(NCCL_REDUCE)    /* function, communicator, source, target, count, type, op */         \
     EACH(NCCL_ALLGATHER) /* function, communicator, source, target, bytes */                   \
-    EACH(NCCL_GROUP)     /* start, end, communicator; each (function, address, bytes, peer) */ \
+    EACH(NCCL_GROUP)     /* start, end, comm, stream; each (function, address, bytes, peer) */ \
     EACH(CALLBACK)       /* its index, its arguments */
 enum ActionKind : int { HPCAI_GPU_ACTIONS(HPCAI_MEMBER) };
 
@@ -33,12 +33,13 @@ enum ActionKind : int { HPCAI_GPU_ACTIONS(HPCAI_MEMBER) };
     EACH(RANDOM_KEY)           \
     EACH(SOURCE)               \
     EACH(RESULT)               \
-    EACH(RESIDUAL)             \
+    EACH(FACTOR)               \
     EACH(SCRATCH)              \
     EACH(WORKSPACE)            \
     EACH(WORKSPACE_BASES)      \
     EACH(STAGING)              \
-    EACH(STAGING_EVENT)
+    EACH(STAGING_EVENT)        \
+    EACH(ARRAY_TABLE) /* where the arrays' values lie in host memory; the replay adds it */
 enum Value : int { HPCAI_GPU_VALUES(HPCAI_MEMBER) kValues };
 
 // An array's values: its address; and if it is symmetric, its block's bases and its offset there.
