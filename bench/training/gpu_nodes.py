@@ -14,8 +14,7 @@ import tempfile
 import traceback
 from collections import Counter
 from collections.abc import Callable, Sequence
-from functools import cache, partial
-from itertools import accumulate
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -24,11 +23,13 @@ import numpy as np
 
 import hpcai
 from bench.harness.output import print_header, print_row, silenced
-from hpcai.comm.algorithms import compressed, counter, table
-from hpcai.comm.algorithms.schedule import Call, Code
+from bench.training import gpu_estimate
+from bench.training.gpu_estimate import COSTS, MEMORY_BYTE_S, NCCL_HOP_S
+from hpcai.comm.algorithms import counter, table
+from hpcai.comm.algorithms.schedule import Call
 from hpcai.comm.executors import cost_model
-from hpcai.comm.gpu import plan, schedules
-from hpcai.reduce.engine.gradient_means import MAX_PACKED_ON_GPU
+from hpcai.comm.gpu import schedules, wire_plan
+from hpcai.comm.gpu.wire_tables import mean_of_runs
 from hpcai.reduce.reducers.wire import flat_call
 from hpcai.train.buckets import size_between_nodes
 from tests.support.comm.actions import decoded
@@ -52,12 +53,7 @@ LLAMA_BLOCK = [2048 * rows for rows in (2048, 256, 256, 2048, 5632, 5632, 5632, 
 LLAMA = [32_000 * 2048, *LLAMA_BLOCK * 22, 2048, 32_000 * 2048]
 """The elements of each parameter of TinyLlama, 1.1 billion in all."""
 
-NCCL_HOP_S = 5e-6
-"""Assumed: a step of NCCL's ring between nodes. One within a node counts a fifth of it."""
-
 GIGABITS = 100, 200, 800
-COSTS = cost_model.GpuCosts()
-MEMORY_BYTE_S = COSTS.fold_byte_s / 3
 
 
 def main() -> None:
@@ -182,7 +178,7 @@ def print_estimates() -> None:
     print_header("between nodes", "work", "nodes", *times)
     buckets = ddp_buckets(LLAMA)
     for nodes in (2, 4, 16):
-        ours = partial(estimate_fp8_over_nccl, nodes, buckets)
+        ours = partial(estimate_fp8_hook, nodes, buckets)
         show("NCCL", "TinyLlama's gradient, fp8", nodes, list(map(sum, buckets)), ours)
     rows = [("25 MiB", nodes, BUCKET, "none") for nodes in (4, 16, 128, 1024)]
     rows += [("a gpt's gradient", 4, GPT_PARAMETERS, form) for form in ("none", "fp8")]
@@ -213,35 +209,10 @@ def estimate_pytorch(nodes: int, buckets: Sequence[int], itemsize: int, gigabits
     )
 
 
-def estimate_fp8_over_nccl(nodes: int, buckets: Sequence[tuple[int, ...]], gigabits: int) -> float:
-    """Return the seconds of hpcai's hook, if none of its steps overlap."""
-    # The hook cuts each of DDP's buckets again, by the same rule.
-    calls = [sizes for bucket in buckets for sizes in ddp_buckets(bucket)]
-    return sum(estimate_fp8_bucket(nodes, sizes, gigabits) for sizes in calls)
-
-
-@cache
-def estimate_fp8_bucket(nodes: int, sizes: tuple[int, ...], gigabits: int) -> float:
-    """Return the seconds of one bucket, with arrays of these sizes."""
-    layout = table.WorldShape(nodes, 4, 4 * nodes).layout()
-    arrays = list(zip(accumulate(sizes, initial=0), sizes, strict=False))
-    packed = tuple((start, size) for start, size in arrays if size <= MAX_PACKED_ON_GPU)
-    apart = [(array,) for array in arrays if array not in packed]
-    call = compressed.CompressedCall("fp8", (packed, *apart))
-    built = compressed.build(layout, 0, call, schedules.NCCL_PACING, opens=False)
-    planned = plan.plan(built.steps, staged=(), by_nccl=True)
-    actions = Counter(map(type, planned))
-    work = counter.work_of(built)
-    fences = sum(isinstance(step, plan.NodeSteps) and not step.first.joins for step in planned)
-    groups = actions[plan.NcclGroup] + fences
-    runs = bool(packed) + len(apart)  # each is copied in, searched for NaN, and copied out
-    launches = groups + work.node_calls + actions[Code] + 3 * runs
-    hosts = cost_model.Constants()
-    meeting_s = 2 * hosts.node_call_s + (nodes - 1).bit_length() * hosts.message_s
-    latency_s = launches * COSTS.launch_s + groups * NCCL_HOP_S + COSTS.wait_s + 2 * meeting_s
-    passes = 5 + 1  # of those three kernels, and four of coding over a quarter each
-    on_node_s = 4 * sum(sizes) * (passes * MEMORY_BYTE_S + 2 * 3 / 4 * cost_model.NVLINK_BYTE_S)
-    return latency_s + on_node_s + 4 * work.sent_bytes * 8e-9 / gigabits
+def estimate_fp8_hook(nodes: int, buckets: Sequence[tuple[int, ...]], gigabits: int) -> float:
+    """Return the seconds of hpcai's hook over NCCL, whose buckets follow DDP's rule."""
+    plans = [gpu_estimate.plan_of_hook(nodes, sizes[::-1]) for sizes in buckets]
+    return gpu_estimate.seconds(nodes, plans, gigabits)
 
 
 def estimate(nodes: int, n: int, form: str, gigabits: int) -> float:
@@ -251,22 +222,17 @@ def estimate(nodes: int, n: int, form: str, gigabits: int) -> float:
     byte_s = 8e-9 / gigabits
     constants = cost_model.on_gpus(cost_model.Constants(network_byte_s=byte_s), COSTS, 4)
     bucket = n if n == BUCKET else size_between_nodes(layout, constants) // 4
+    lengths = np.diff([*range(0, n, bucket), n]).tolist()
+    if form != "none":
+        means = [mean_of_runs(flat_call(form, (), length), np.dtype("f4")) for length in lengths]
+        plans = [wire_plan.build(layout, 0, mean, True, is_symmetric=True) for mean in means]
+        return gpu_estimate.seconds(nodes, plans, gigabits, by_nccl=False)
     seconds = 0.0
-    for length in np.diff([*range(0, n, bucket), n]).tolist():
-        if form == "none":
-            call = Call("allreduce", length, 4)
-            algorithm = cost_model.choose_for(call, shape, constants)
-            built = table.build(layout, 0, call, algorithm, schedules.DEVICE_PACING, opens=False)
-        else:
-            wire_call = flat_call(form, (), length)
-            built = compressed.build(layout, 0, wire_call, schedules.DEVICE_PACING, opens=False)
-        actions = Counter(map(type, plan.plan(built.steps, staged=())))
+    for length in lengths:
+        call = Call("allreduce", length, 4)
+        algorithm = cost_model.choose_for(call, shape, constants)
+        built = table.build(layout, 0, call, algorithm, schedules.DEVICE_PACING, opens=False)
         work = counter.work_of(built)
-        seconds += (work.node_calls - actions[plan.NodeSteps]) * COSTS.launch_s
-        work = work._replace(
-            node_calls=actions[plan.NodeSteps],
-            folded_bytes=work.folded_bytes + 2 * work.encoded_bytes,
-        )
         seconds += np.dot(cost_model.terms_of(work, 4 * work.sent_bytes), constants)
     return seconds
 

@@ -34,6 +34,9 @@ class GpuBuckets:
     Args:
         reducers: of the buckets. They keep the residuals and count the steps.
         places: of each bucket. The other arrays are averaged exactly.
+
+    Attributes:
+        means: what a step after the warm-up calls, by whether the ranks have weights.
     """
 
     def __init__(
@@ -62,7 +65,7 @@ class GpuBuckets:
                 calls.append(part.call)
                 self._residuals.append(part.residual)
         searches = check_finite and any(residual is not None for residual in self._residuals)
-        self._compressed = _with_weighted(WireMean(tuple(calls), tuple(arrays), searches))
+        self.means = _with_weighted(WireMean(tuple(calls), tuple(arrays), searches))
         # A warm-up goes bucket by bucket, since an exact mean needs room for all its arrays.
         unplaced = sorted(set(range(len(specs))).difference(*places))
         self._warmup = [
@@ -98,7 +101,7 @@ class GpuBuckets:
                 members = [plain[index] for index in indices]
                 comm.dispatch.guarded(*call, means[is_weighted], members, *numbers)
         else:
-            mean = self._compressed[is_weighted]
+            mean = self.means[is_weighted]
             if first.steps == first.warmup and comm.rank == 0:
                 for bucket in mean.calls:
                     wire.warn_of_padding(comm.layout, bucket)
@@ -114,7 +117,7 @@ class GpuBuckets:
         others = [index for index in range(len(arrays)) if index not in self._converted]
         copied = sorted({*self._converted, *overlaps.not_separate(arrays, others)})
         plain = arrays.copy()
-        forms = self._compressed[False].arrays
+        forms = self.means[False].arrays
         for index in copied:
             plain[index] = self._xp.empty(arrays[index].shape, forms[index].dtype)
         copy_pairs(plain, arrays, copied)

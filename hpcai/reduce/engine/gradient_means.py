@@ -128,6 +128,7 @@ class GradientGroup:
     Attributes:
         layout: of the flat gradient, to which residuals refer. The buckets come first.
         reducers: one for each bucket.
+        gpu_buckets: makes that call; None on a host, and for other codecs.
     """
 
     def __init__(
@@ -162,7 +163,7 @@ class GradientGroup:
         self._buckets = arena.buckets(layout, F32.itemsize, bucket_bytes)
         self.reducers = bucket_reducers(compression, layout, self._buckets, comm.size)
         self._is_wire = all(reducer.is_wire for reducer in self.reducers)
-        self._gpu_buckets: GpuBuckets | None = None
+        self.gpu_buckets: GpuBuckets | None = None
         if coded and self._is_wire and xp is not np:
             self._plan_exact([])
             self._plan_gpu_buckets(dict(zip(coded, layout.slots, strict=True)))
@@ -227,8 +228,10 @@ class GradientGroup:
 
         Longer ones keep their own calls, which may use cross-memory attach or symmetric memory.
         """
+        if self._xp is not np:
+            return []
         dispatch = self._comm.dispatch
-        if self._xp is not np or dispatch.memory is None or dispatch.algorithm != "auto":
+        if dispatch.memory is None or dispatch.algorithm != "auto":
             return []
         listed = [
             index
@@ -282,7 +285,7 @@ class GradientGroup:
         from hpcai.reduce.engine.gpu_buckets import GpuBuckets  # ranks on CPUs need none of it
 
         places = self._init_reducers(coded, self._packed_lengths(coded))
-        self._gpu_buckets = GpuBuckets(
+        self.gpu_buckets = GpuBuckets(
             self._comm, self.specs, self._xp, self.reducers, places, self._check_finite
         )
         self._apart = list(range(len(self.specs)))
@@ -313,9 +316,9 @@ class GradientGroup:
 
         Return False on all ranks, with nothing done, unless they take a wire format on a GPU.
         """
-        if self._gpu_buckets is None or self._unplaced is not None:
+        if self.gpu_buckets is None or self._unplaced is not None:
             return False
-        self._gpu_buckets.mean(arrays)
+        self.gpu_buckets.mean(arrays)
         return True
 
     def reduce(
@@ -347,12 +350,12 @@ class GradientGroup:
         means = self._vote(arrays, weight, problem, gradients and gradients.parameter)
         assert gradients is not None
         is_finite = not means[-1].nonfinite
-        if self._gpu_buckets is None:
+        if self.gpu_buckets is None:
             self._reduce_in_turn(arrays, weight, means, is_finite)
             gradients.unpack(self._slots)
         else:
             factor = None if weight is None else weight / means[-1].weight
-            self._gpu_buckets.mean(arrays, factor, bool(self._overlaps), is_finite)
+            self.gpu_buckets.mean(arrays, factor, bool(self._overlaps), is_finite)
         if self._unplaced is not None and is_finite:
             self._deliver(self._unplaced, arrays)
             self._unplaced = None
@@ -428,7 +431,7 @@ class GradientGroup:
         """Search this rank's gradients for values that must not enter a residual."""
         # Only wire formats keep a NaN out of their residuals by themselves, and a GPU's kernels
         # search too. But the host must know when it may deliver the unplaced residuals.
-        searches = self._check_finite and self._gpu_buckets is None
+        searches = self._check_finite and self.gpu_buckets is None
         if not searches and self._is_wire and self._unplaced is None:
             return False
         # What is coded first is read last, so that it is still in the cache.

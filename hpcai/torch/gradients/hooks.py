@@ -151,7 +151,7 @@ class Hook:
         self._begin_step()
 
     def _begin_step(self) -> None:
-        self._waiting: list[tuple[torch.Tensor, list[torch.Tensor]]] = []
+        self._waiting: list[tuple[torch.Tensor, list[torch.Tensor] | None]] = []
         self._last_call: Future = Future()  # its value is the future of `_finish`
         self._ready: dict[torch.Tensor, Array] = {}
         self._started: list[Future] = []
@@ -189,7 +189,7 @@ class Hook:
         overlaps = self._group.queue.overlaps
         if is_regrouped or not overlaps:
             future = self._last_call.then(partial(_bucket_or_error, x))
-            self._waiting.append((x, parameters))
+            self._waiting.append((x, None if is_regrouped else parameters))
         else:
             future = self._submit(self._reduce, x, parameters, self._divisor())
         if overlaps and self._own_buckets:
@@ -234,11 +234,17 @@ class Hook:
         self._started.append(self._submit(self._compressed.mean, gradients))
 
     def _finish(self, waiting: list[Any], started: list[Future], divisor: int) -> None:
-        """Reduce the buckets that have waited for the last one."""
+        """Reduce the buckets that have waited for the last one.
+
+        waiting: each with its parameters, or with None if `_start_mean` has averaged it.
+        """
         for future in started:
             future.wait()
         for x, parameters in waiting:
-            self._reduce(x, parameters, divisor)
+            if parameters is not None:
+                self._reduce(x, parameters, divisor)
+            elif divisor != self._group.comm.size:
+                x.mul_(self._group.comm.size / divisor)
 
     def _compresses(self, x: torch.Tensor, parameters: list[torch.Tensor]) -> bool:
         is_coded = parameters[0].dtype in CODED_DTYPES  # a complex bucket has pairs of reals
@@ -254,10 +260,10 @@ class Hook:
             x.mul_(self._group.comm.size / divisor)
 
     def _average(self, x: torch.Tensor, parameters: list[torch.Tensor]) -> None:
-        """Replace a bucket by its mean over the ranks, unless `_start_mean` does that."""
+        """Replace a bucket by its mean over the ranks."""
         if not self._compresses(x, parameters):
             self._average_exactly(x)
-        elif not self._regroups:
+        else:
             x_f32 = x.float()
             self._compressed.reduce(self._array(x_f32), parameters)
             if x_f32 is not x:
