@@ -125,6 +125,14 @@ COMPRESSIONS = (
         _scattered(1 / 2 + 4 / 256),
     ),
     Compression(
+        "fp8sr",
+        "twice as much as fp8, without bias",
+        "wire format",
+        "as fp8",
+        "",
+        _scattered(1 + 4 / 256),
+    ),
+    Compression(
         "int8sr",
         "twice as much as int8, without bias",
         "wire format",

@@ -1,8 +1,8 @@
 """Codecs: fewer bytes for one array on one rank. A codec knows nothing of other ranks.
 
-The strings "bf16", "fp16", "fp8", "int8", "int4" and "sign" do not select the functions of this
-package for an all-reduce, but wire formats (ops/wire.py), which run inside it. The results differ:
-1e5 survives "fp16", which scales each block, and overflows in `fp16()`.
+`bf16()`, `fp16()`, `fp8()`, `int8()`, `int4()` and `sign()` run the kernels of the wire formats
+with these names (ops/wire.py). They pad an array to whole blocks of 256 elements. A block with a
+NaN or a magnitude of 2^127 or more decodes to NaN, and keeps its residual.
 
 A new codec is a file here, and a row in reduce/reducers/codec_table.py.
 """

@@ -106,7 +106,7 @@ def check_payload(
         payload: what was received.
         form: the expected (dtype, shape) of each of its arrays.
         into: the array that it will be decoded into, which it must not overlap.
-    Raises: TypeError (not such a tuple, wrong dtype), ValueError (wrong shape or memory).
+    Raises: TypeError (not such a tuple, wrong dtype or device), ValueError (wrong shape or memory).
     """
     if not isinstance(payload, tuple) or len(payload) != len(form):
         got = f"{len(payload)}" if isinstance(payload, tuple) else type(payload).__name__
@@ -124,6 +124,11 @@ def check_payload(
             raise ValueError(
                 f"a payload of {name} needs a contiguous array of shape {shape}, got "
                 f"{describe_argument(part)}"
+            )
+        if into is not None and namespace(part) is not namespace(into):
+            raise TypeError(
+                f"a payload of {name} and the decoded array must be on one device, got one of them "
+                "in the host's memory; pass cupy.asarray of it"
             )
         if into is not None and device.overlap(part, into):
             raise ValueError(

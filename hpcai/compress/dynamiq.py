@@ -103,7 +103,7 @@ def dynamiq(bits: int = DEFAULT_BITS) -> Codec:
 
     def decode_into(out: Array, payload: Payload, weight: float, add: bool) -> Array:
         planes, absmax, group_scales, widths = payload_views(payload, out)
-        if namespace(out) is np or namespace(planes) is np:
+        if namespace(out) is np:
             return _decode(out, planes, absmax, group_scales, widths, weight, add)
         payload_launches.decode_groups(payload[0], widths, bits, out, weight, add)
         return out

@@ -13,8 +13,7 @@ from hpcai.compress.codec import Codec
 def int8(stochastic: bool = False, seed: int = 0) -> Codec:
     """Quantize to the levels -127..127.
 
-    Payload: 1 byte an element and 4 bytes a block. Error at most 1/254 of a block's largest
-        magnitude.
+    Payload: 260 bytes a block of 256 elements. Error at most 1/254 of a block's largest magnitude.
 
     Args:
         stochastic: round up or down at random, so that the expected value is exact and the error
@@ -27,8 +26,8 @@ def int8(stochastic: bool = False, seed: int = 0) -> Codec:
 def int4(stochastic: bool = False, seed: int = 0) -> Codec:
     """Quantize to the levels -7..7.
 
-    Payload: half a byte an element and 4 bytes a block. Error at most 1/14 of a block's largest
-        magnitude, or 1/7 with stochastic rounding.
+    Payload: 132 bytes a block of 256 elements. Error at most 1/14 of a block's largest magnitude,
+        or 1/7 with stochastic rounding.
     """
     return blockwise("int4", stochastic, seed)
 

@@ -13,6 +13,6 @@ from hpcai.compress.codec import Codec
 def sign() -> Codec:
     """Keep only the signs, scaled by a block's mean magnitude.
 
-    Payload: n/8 bytes and 4 bytes a block. A block with a value that is not finite decodes to NaN.
+    Payload: 36 bytes a block of 256 elements.
     """
     return blockwise("sign", stochastic=False, seed=0)

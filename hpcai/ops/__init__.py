@@ -43,7 +43,6 @@ _OTHER_NAMES = {
     "remedy": "native",
     "select_above": "blocks",
     "block_count": "blocks",
-    "packed_bytes": "blocks",
     "BLOCK": "blocks",
     "packed_int8": "packed",
     "packed_int4": "packed",

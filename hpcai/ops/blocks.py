@@ -1,9 +1,7 @@
-"""The operations of codecs, in C++; without the kernels the references run.
+"""The operations of top-k and random-k, in C++; without the kernels the references run.
 
-A *block* is 256 neighboring elements of a flat f32 array; the last block may be shorter. A block
-has one f32 scale, and each element has a level of a few bits: value = scale * level. `memory` is
-the residual of error feedback. The `*_rows_into` operations view x as rows of `width` elements, of
-which the last may be shorter; their row indices ascend.
+`memory` is the residual of error feedback. The `*_rows_into` operations view x as rows of `width`
+elements, of which the last may be shorter; their row indices ascend.
 """
 
 from __future__ import annotations
@@ -17,14 +15,10 @@ from hpcai.common.xp import Array
 from hpcai.ops import native
 from hpcai.ops.native import address, address_or_null
 from hpcai.ops.reference import codecs
-from hpcai.ops.signature import U32, takes
+from hpcai.ops.signature import takes
 
 BLOCK = codecs.BLOCK
-FORMATS = {"int8": 8, "int4": 4, "fp8": 8, "sign": 1}
-"""Bits of a level.
-
-int8: -127..127; int4: -7..7; fp8: e4m3; sign: +1 or -1, with the block's mean magnitude as scale.
-"""
+"""The neighboring elements of a flat array that share a scale; the last block may be shorter."""
 
 _thread_buffers = threading.local()
 _EMPTY = np.empty(0, np.uint32)
@@ -33,100 +27,6 @@ _EMPTY = np.empty(0, np.uint32)
 def block_count(n: int) -> int:
     """Return the number of blocks in an array of n elements."""
     return (n + BLOCK - 1) // BLOCK
-
-
-def packed_bytes(n: int, form: str) -> int:
-    """Return the bytes of the levels of n elements."""
-    return (n * FORMATS[form] + 7) // 8
-
-
-_FORM = {"form in FORMATS": f"form to be one of {', '.join(FORMATS)}"}
-
-
-@takes(
-    scales="f32 block_count(n)",
-    packed="u8 packed_bytes(n,form)",
-    x="f32 n",
-    memory="f32 n",
-    writes="scales packed memory",
-    where=_FORM,
-)
-def encode_blocks_into(
-    scales: Array,
-    packed: Array,
-    x: Array,
-    form: str,
-    memory: Array | None = None,
-    key: U32 | None = None,
-) -> int:
-    """Quantize x, block by block, into scales and packed levels.
-
-    Args:
-        form: one of FORMATS.
-        memory: the residual of error feedback. x + memory is encoded, and memory becomes that sum
-            minus the decoded values.
-        key: None rounds to nearest even; a number below 2**32 rounds stochastically, with random
-            bits that depend on (key, index).
-    Returns: the number of blocks with values that are not finite. Such values decode to NaN (sign:
-        the whole block does).
-    Cost: int8 with memory: reads 8 bytes and writes 5 bytes an element, and writes a scale a block.
-    """
-    kernels = native.kernels()
-    if kernels is None:
-        return codecs.encode_blocks_into(scales, packed, x, form, memory, key)
-    residual_address = address_or_null(memory)
-    format_code = list(FORMATS).index(form)
-    stochastic = key is not None
-    return kernels.encode_blocks(
-        format_code,
-        address(x),
-        residual_address,
-        x.size,
-        address(scales),
-        address(packed),
-        stochastic,
-        key or 0,
-    )
-
-
-@takes(
-    out="f32 n",
-    scales="f32 block_count(n)",
-    packed="u8 packed_bytes(n,form)",
-    writes="out",
-    where=_FORM,
-)
-def decode_blocks_into(
-    out: Array, scales: Array, packed: Array, form: str, weight: float = 1.0
-) -> Array:
-    """out = weight * decoded values. Shapes as in `encode_blocks_into`. Returns out."""
-    return _decode(out, scales, packed, form, weight, add=False)
-
-
-@takes(
-    acc="f32 n",
-    scales="f32 block_count(n)",
-    packed="u8 packed_bytes(n,form)",
-    writes="acc",
-    where=_FORM,
-)
-def add_blocks_into(
-    acc: Array, scales: Array, packed: Array, form: str, weight: float = 1.0
-) -> Array:
-    """acc += weight * decoded values. Shapes as in `encode_blocks_into`. Returns acc."""
-    return _decode(acc, scales, packed, form, weight, add=True)
-
-
-def _decode(out: Array, scales: Array, packed: Array, form: str, weight: float, add: bool) -> Array:
-    """Decode blocks into `out` by the native kernel, or by the reference without one."""
-    kernels = native.kernels()
-    if kernels is None:
-        return codecs.decode_blocks_into(out, scales, packed, form, weight, add)
-    format_code = list(FORMATS).index(form)
-    kernels.decode_blocks(
-        format_code, add, address(out), out.size, address(scales), address(packed), weight
-    )
-    return out
 
 
 @takes(

@@ -130,29 +130,6 @@ def cast_into(out: Array, x: Array) -> Array:
     return out
 
 
-@takes(out="f16|bf16 *", x="f32 *", memory="f32 *", writes="out memory")
-def cast_keeping_into(out: Array, x: Array, memory: Array) -> Array:
-    """Cast to 16 bits with error feedback, in one pass. Returns out.
-
-    out = x + memory, rounded to nearest even; then memory = x + memory - out.
-
-    Cost: 14 bytes an element.
-    """
-    if _native is None:
-        return layers.cast_keeping_into(out, x, memory)
-    _native.cast_keeping(CODES[out.dtype], address(out), address(x), address(memory), x.size)
-    return out
-
-
-@takes(out="f32 *", x="f16|bf16 *", writes="out")
-def widen_scaled_into(out: Array, x: Array, weight: float, add: bool) -> Array:
-    """out = weight * x, or out += weight * x if `add`. Returns out."""
-    if _native is None:
-        return layers.widen_scaled_into(out, x, weight, add)
-    _native.widen_scaled(CODES[x.dtype], add, address(out), address(x), x.size, weight)
-    return out
-
-
 @takes(
     x="f32|f64|i32|i64 *",
     writes="x",

@@ -1,14 +1,13 @@
-"""The wire formats of compressed collectives, and the kernels of a schedule's `Code` steps.
+"""The wire formats of compressed collectives, and their kernels.
 
 A block of 256 elements travels as a *record*: an f32 scale, and a level of a few bits for each
 element. A block with a NaN or a magnitude of 2**127 or more decodes to NaN and keeps its residual.
 
-hpcai.compress has codecs with the same names, which run outside of schedules. Its `fp16()` has no
-scale, so 1e5 overflows there, and survives here.
-
 A step works on *pieces* of arrays, in each of which the blocks begin anew. Its *terms* are records
 of the same blocks in scratch memory. The functions here trust their arguments,
 since the communicator has checked the call once for all its steps.
+
+The codec objects of hpcai.compress run the same kernels on one array; see records.py.
 """
 
 from __future__ import annotations

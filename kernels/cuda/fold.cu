@@ -11,11 +11,6 @@
 //       not for 16 bits
 //   narrow_HALF(HALF* out, const float* x, long n)
 //   widen_HALF(float* out, const HALF* x, long n)
-//   cast_keeping_HALF(HALF* out, const float* x, float* memory, long n)
-//   put_scaled_HALF(float* out, const HALF* x, long n, float weight)
-//       out = weight x
-//   add_scaled_HALF(...)
-//       out += weight x
 #include "hpcai/fold_ranks.hpp"
 #include "pieces.hpp"
 
@@ -116,33 +111,14 @@ DIVIDE(f64, double)
 DIVIDE(i32, std::int32_t)
 DIVIDE(i64, std::int64_t)
 
-#define HALF(TYPE, X)                                                                            \
-    extern "C" __global__ void narrow_##TYPE(X* out, const float* x, long n) {                   \
-        each_piece<4>(                                                                           \
-            n, [](X* to, const float* from) { cast(to, from, 4); }, writes(out), reads(x));      \
-    }                                                                                            \
-    extern "C" __global__ void widen_##TYPE(float* out, const X* x, long n) {                    \
-        each_piece<4>(                                                                           \
-            n, [](float* to, const X* from) { cast(to, from, 4); }, writes(out), reads(x));      \
-    }                                                                                            \
-    extern "C" __global__ void cast_keeping_##TYPE(X* out, const float* x, float* memory,        \
-                                                   long n) {                                     \
-        each_piece<4>(                                                                           \
-            n,                                                                                   \
-            [](X* to, const float* from, float* error_term) {                                    \
-                cast_keeping(to, from, error_term, 4);                                           \
-            },                                                                                   \
-            writes(out), reads(x), updates(memory));                                             \
-    }                                                                                            \
-    extern "C" __global__ void put_scaled_##TYPE(float* out, const X* x, long n, float weight) { \
-        each_piece<4>(                                                                           \
-            n, [weight](float* to, const X* from) { widen_scaled<false>(to, from, 4, weight); }, \
-            writes(out), reads(x));                                                              \
-    }                                                                                            \
-    extern "C" __global__ void add_scaled_##TYPE(float* out, const X* x, long n, float weight) { \
-        each_piece<4>(                                                                           \
-            n, [weight](float* to, const X* from) { widen_scaled<true>(to, from, 4, weight); },  \
-            updates(out), reads(x));                                                             \
+#define HALF(TYPE, X)                                                                       \
+    extern "C" __global__ void narrow_##TYPE(X* out, const float* x, long n) {              \
+        each_piece<4>(                                                                      \
+            n, [](X* to, const float* from) { cast(to, from, 4); }, writes(out), reads(x)); \
+    }                                                                                       \
+    extern "C" __global__ void widen_##TYPE(float* out, const X* x, long n) {               \
+        each_piece<4>(                                                                      \
+            n, [](float* to, const X* from) { cast(to, from, 4); }, writes(out), reads(x)); \
     }
 HALF(f16, fp16)
 HALF(bf16, bf16)

@@ -11,7 +11,7 @@
 //       the planes of residual, which becomes their error
 //   decode_groups(..., const long* plane_ends, float* out, float weight, bool add)
 //       out = weight * decoded, or out += that
-#include "hpcai/blocks.hpp"
+#include "hpcai/half.hpp"
 #include "rows.hpp"
 #include "scan.hpp"
 #include "warp.hpp"

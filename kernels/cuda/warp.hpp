@@ -12,7 +12,6 @@ struct Warp {
     static constexpr int kPerLane = 8;
     static constexpr int kPiece = 4;
     static constexpr int kHalf = kTileElements / 2;
-    float* shared;  // a tile for sum()
 
     HPCAI_TILE static unsigned lane() { return threadIdx.x % 32; }
     HPCAI_TILE static int held(int) { return kPerLane; }
@@ -32,19 +31,6 @@ struct Warp {
 #else
         return __reduce_max_sync(kFullMask, lane_value);
 #endif
-    }
-
-    // In the order of OneLane::sum: each lane adds up one of the sixteen parts, and lanes 16 to 31
-    // the same ones again.
-    template <class Term>
-    HPCAI_TILE float sum(const float* x, int, Term term) const {
-        for (int j = 0; j < kPerLane; ++j) shared[place(j)] = term(x[j]);
-        __syncwarp();
-        float part = 0.0f;
-        for (int j = 0; j < kTileElements; j += 16) part += shared[j + lane() % 16];
-        __syncwarp();
-        for (int half = 8; half; half /= 2) part += __shfl_xor_sync(kFullMask, part, half);
-        return part;
     }
 };
 

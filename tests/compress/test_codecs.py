@@ -66,8 +66,7 @@ def test_shape_and_dtype_come_back_and_x_is_left_alone(name):
 @pytest.mark.parametrize("name", cases(EVERYWHERE))
 def test_constant_tensors_stay_finite_and_zeros_stay_zero(name):
     codec = EVERYWHERE[name]
-    highest = 65504 if "fp16" in name else 1e37
-    for n, fill in itertools.product((1, 4099), (0.0, -0.0, 1.5, 1e-42, highest)):
+    for n, fill in itertools.product((1, 4099), (0.0, -0.0, 1.5, 1e-42, 1e37)):
         x = np.full(n, fill, np.float32)
         payload, _ = codec.encode(x, codec.init(x))
         y = codec.decode(payload, n)
@@ -92,14 +91,13 @@ def test_the_residual_keeps_the_encoding_error(name):
 def test_payloads_are_as_long_as_promised_whatever_the_values(name):
     codec = EVERYWHERE[name]
     n = 60_000
-    scales = 4 * -(-n // 256)
     promised = {
-        "bf16": 2 * n,
-        "fp16": 2 * n,
-        "int8": n + scales,
-        "int4": n // 2 + scales,
-        "fp8": n + scales,
-        "sign": n // 8 + scales,
+        "bf16": 516 * 235,
+        "fp16": 516 * 235,
+        "int8": 260 * 235,
+        "int4": 132 * 235,
+        "fp8": 260 * 235,
+        "sign": 36 * 235,
         "dynamiq": 21 * 235 + 32 * 1020,  # 5 bits for each element of 235 blocks, in whole planes
         "dynamiq:3": 21 * 235 + 32 * 550,
         "top_k": 8 * 600,

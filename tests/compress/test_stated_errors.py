@@ -10,7 +10,7 @@ from hpcai import compress
 
 @pytest.mark.parametrize(
     "make, largest, unit",
-    [(compress.bf16, 1e38, 1), (compress.fp16, 65519, 1), (compress.fp8, 448, 448)],
+    [(compress.bf16, 1e38, 1), (compress.fp16, 2**17, 2**17), (compress.fp8, 448, 448)],
 )
 def test_the_stated_error_holds_and_is_tight(make, largest, unit):
     stated = re.search(r"at most (?:2\^-(\d+)|1/(\d+)) of each value, or 2\^-(\d+)", make.__doc__)

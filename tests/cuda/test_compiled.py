@@ -104,5 +104,5 @@ def test_nvidias_tools_read_the_bytes_that_the_driver_gets(file, tmp_path):
 
 
 def test_only_attention_is_compiled_with_fused_multiply_add():
-    assert "--fmad=false" in compiled.options("codecs.cu")
+    assert "--fmad=false" in compiled.options("wire.cu")
     assert "--fmad=true" in compiled.options("attention.cu")

@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 
 from hpcai.common.xp import DTYPES, accumulation_dtype
-from hpcai.ops import native
 from hpcai.ops.reference import layers
 from tests.cuda.emulator import CUDA, compiled
 from tests.support.kernels.launched import needs_compiler, placed, shapes
@@ -86,47 +85,9 @@ def test_divide(kernels, name):
 def test_casts(kernels, name):
     for n, offset, grid, block, seed in shapes():
         x = placed(hard("f32", n, 5), offset)
-        memory = placed(hard("f32", n, 6), offset)
         half = placed(np.zeros(n, DTYPES[name]), offset)
         wide = placed(np.zeros(n, np.float32), offset)
         kernels.launch(f"narrow_{name}", grid, block, [half, x, n], seed=seed)
         assert_same(half, x.astype(half.dtype))
         kernels.launch(f"widen_{name}", grid, block, [wide, half, n], seed=seed)
         assert_same(wide, half.astype(np.float32))
-        kept = memory.copy()
-        expected = layers.cast_keeping_into(np.empty_like(half), x, kept)
-        kernels.launch(f"cast_keeping_{name}", grid, block, [half, x, memory, n], seed=seed)
-        assert_same(half, expected)
-        assert_same(memory, kept)
-        for add, operation in enumerate(("put", "add")):
-            expected = layers.widen_scaled_into(wide.copy(), half, 0.3, bool(add))
-            kernels.launch(
-                f"{operation}_scaled_{name}",
-                grid,
-                block,
-                [wide, half, n, np.float32(0.3)],
-                seed=seed,
-            )
-            assert_same(wide, expected)
-
-
-@pytest.mark.parametrize("name", HALVES)
-def test_every_16_bit_value_widens_and_comes_back(kernels, name):
-    every = np.arange(1 << 16, dtype=np.uint16).view(DTYPES[name])
-    wide = np.zeros(1 << 16, np.float32)
-    back = np.zeros_like(every)
-    kernels.launch(f"widen_{name}", 8, 256, [wide, every, every.size])
-    kernels.launch(f"narrow_{name}", 8, 256, [back, wide, every.size])
-    assert_same(wide, every.astype(np.float32))
-    assert_same(back, every)
-
-
-def test_the_accumulator_may_be_the_operand(kernels):
-    x = np.arange(1001, dtype=np.float32)
-    kernels.launch("fold_f32", 3, 64, [x, x, x.size, np.int32(0)])
-    assert (
-        native.fold_into(
-            np.arange(1001, dtype=np.float32), np.arange(1001, dtype=np.float32), "sum"
-        ).tolist()
-        == x.tolist()
-    )

@@ -8,11 +8,10 @@ import os
 
 import pytest
 
-from hpcai.ops.blocks import FORMATS
 from tests.support.kernels import nvidia
 from tests.support.kernels.cuda_nvidia import FILES
 
-WITH_FALLBACK = ("codecs.cu", "groups.cu", "integers.cu", "low_rank.cu", "wire.cu")
+WITH_FALLBACK = ("groups.cu", "integers.cu", "low_rank.cu", "wire.cu")
 """Files whose code differs before sm_80, by Warp::max."""
 
 WIDE = {
@@ -21,7 +20,6 @@ WIDE = {
         "fold_bf16": (1, 1),
         "fold_ranks_f32": (2, 1),
         "fold_ranks_bf16": (2, 1),
-        "cast_keeping_bf16": (2, 1),
         "narrow_f16": (1, 0),
     },
     "collectives.cu": {
@@ -30,10 +28,6 @@ WIDE = {
         "copy_spans": (1, 1),
         "spread": (1, 1),
         "swap_rows": (2, 2),
-    },
-    "codecs.cu": {
-        **{f"encode_{form}": (4, 2) for form in FORMATS},
-        **{f"add_{form}": (2, 2) for form in FORMATS},
     },
     "copy.cu": {"copy_arrays": (11, 11)},
     "groups.cu": {"group_scales": (4, 2), "group_planes": (2, 2), "decode_groups": (2, 2)},

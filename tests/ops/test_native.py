@@ -148,29 +148,6 @@ def test_one_nan_stays_one_nan_wherever_it_stands(name):
         assert np.flatnonzero(np.isnan(y.astype(np.float32))).tolist() == [place]
 
 
-@pytest.mark.filterwarnings("ignore::RuntimeWarning")
-@pytest.mark.parametrize("name", ["f16", "bf16"])
-def test_casts_with_a_residual_or_a_weight_equal_the_reference(name):
-    for n in (0, 1, 7, 15, 16, 17, 33, 1000, 5001):
-        rng = np.random.default_rng(n)
-        x = (rng.normal(size=n) * np.exp2(rng.integers(-30, 14, n))).astype(np.float32)
-        x[rng.random(n) < 0.01] = np.nan
-        x[rng.random(n) < 0.01] = np.inf
-        memory = (rng.normal(size=n) * 1e-3).astype(np.float32)
-        results = []
-        for module in (native, layers):
-            kept = memory.copy()
-            half = np.empty(n, DTYPES[name])
-            module.cast_keeping_into(half, x, kept)
-            wide = module.widen_scaled_into(np.full(n, np.nan, np.float32), half, 0.3, False)
-            added = module.widen_scaled_into(memory.copy(), half, 0.3, True)
-            results.append((half.astype(np.float32), kept, wide, added))
-        for fast, slow in zip(*results, strict=True):
-            np.testing.assert_array_equal(fast, slow)
-    with pytest.raises(TypeError, match="float64"):
-        native.cast_keeping_into(np.zeros(3, np.float16), np.zeros(3), np.zeros(3))
-
-
 def test_a_checkout_without_kernels_names_the_installation_that_has_them(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "path", [str(Path(native.__file__).parents[2]), str(tmp_path)])
     assert native.remedy() == "reinstall with a C++17 compiler"

@@ -39,7 +39,6 @@ NO_ARRAYS = {
     "lanes",
     "remedy",
     "block_count",
-    "packed_bytes",
     "packed_int8",
     "packed_int4",
     "BLOCK",

@@ -29,7 +29,6 @@ def upper(names):
 
 
 def stated_in_python():
-    levels = {name: (codecs.LARGEST[name], codecs.NOT_FINITE[name]) for name in codecs.LARGEST}
     return {
         "kinds": upper(checks.NATIVE_KINDS),
         "statuses": node.STATUSES,
@@ -49,9 +48,6 @@ def stated_in_python():
         "place_bits": checks.OFFSET_BITS,
         "slot_alignment": protocols.ALIGNMENT,
         "most_ranks": node.MAX_RANKS,
-        "formats": tuple(
-            (name.upper(), bits, *levels.get(name, ())) for name, bits in blocks.FORMATS.items()
-        ),
         "block": blocks.BLOCK,
         "smallest_scale": codecs.SMALLEST_SCALE,
         "lane_types": tuple(shapes.LETTERS["L"].split("|")),

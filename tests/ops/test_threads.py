@@ -9,7 +9,7 @@ import pytest
 
 from hpcai import ops
 from hpcai.common.xp import DTYPES
-from hpcai.ops import native, wire
+from hpcai.ops import native, records, wire
 from hpcai.reduce.reducers.reproducible import largest_magnitude
 from tests.support import command
 from tests.support.comm.same_bytes import other_mode
@@ -44,16 +44,12 @@ labels, doubles = Random(1500, dtype="i64", below=102), Random(1500, dtype="f64"
 grouped, turned, angles = Random(1500, 2, 4, 8), Random(1500, 96), Random(70, 4)
 images, pooled, winners = Random(*IMAGES), Random(*POOLED), Random(*POOLED, dtype="u1", below=4)
 filters, channels, by_image = Random(144, 16), Random(16), Random(21, 16)
-scales = Random(ops.block_count(N))
-levels = Random(ops.packed_bytes(N, "int4"), dtype="u1", below=256)
 
 CALLS = [
     ("fold_into", flat, halves, "sum"),
     ("fold_into", Random(N, dtype="f64"), Random(N, dtype="f64"), "max"),
     ("cast_into", halves, flat),
     ("cast_into", flat, halves),
-    ("cast_keeping_into", halves, flat, flat),
-    ("widen_scaled_into", flat, halves, 0.3, True),
     ("divide_into", flat, 3),
     ("add_into", flat, flat, flat),
     ("sum_of_squares", flat),
@@ -90,8 +86,6 @@ CALLS = [
     ("adam_into", flat, flat, flat, positive, 0.1, 0.9, 0.99, 1e-8, 0.5, 0.5, 1.0, 0.1, True),
     ("dropout_into", flat, flat, 7, 11, 0.5),
     ("cross_entropy_backward_into", rows, doubles, labels, 0, 0.5),
-    ("encode_blocks_into", scales, levels, flat, "int4", flat, 7),
-    ("add_blocks_into", flat, scales, levels, "int4"),
 ]
 
 
@@ -195,6 +189,14 @@ def test_wire_formats_have_the_bytes_of_one_thread(form):
         wire.encode(form, wire.table(pieces, [0]), scratch, x, residual, scratch[nbytes:], 2)
         wire.decode(form, wire.table(pieces, [0, nbytes]), scratch, x, 3)
         return x, residual, scratch
+
+    assert_same_bytes_on_any_threads(code)
+
+
+def test_records_are_added_with_the_bytes_of_one_thread():
+    def code():
+        x, acc = Random(2, N).draw(np.random.default_rng(0))
+        return [records.decode("int4", records.encode("int4", x, None, 0), acc, 0.3, add=True)]
 
     assert_same_bytes_on_any_threads(code)
 

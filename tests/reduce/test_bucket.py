@@ -185,5 +185,5 @@ def test_each_rank_and_repetition_of_a_step_has_its_own_random_key():
 def test_rank_0_warns_once_if_finite_gradients_overflow(capsys, rank, is_finite, count):
     reducer = BucketReducer([BucketPart(slice(0, 1), by_gather(cast.fp16()))])
     for _ in range(2):
-        reducer.reduce(np.float32([1e5]), SilentRank(rank, 2), is_finite=is_finite)
+        reducer.reduce(np.float32([3e38]), SilentRank(rank, 2), is_finite=is_finite)
     assert capsys.readouterr().err.count("overflowed in fp16") == count

@@ -15,8 +15,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from hpcai.ops.blocks import FORMATS
-
 
 class KernelRow(NamedTuple):
     """Calls of some operations.
@@ -54,20 +52,7 @@ EVERYWHERE = (
         KernelRow("cast", f"{FLAT} x=extreme {dtypes}", exact=True, label=dtypes)
         for dtypes in ("A=f32 B=f16", "A=f32 B=bf16", "A=f16 B=f32", "A=bf16 B=f32")
     ),
-    KernelRow(
-        "cast_keeping widen_scaled divide",
-        f"{FLAT} x=extreme weight=0.3 add=False|True divisor=3",
-        exact=True,
-    ),
-    *(
-        KernelRow(
-            "encode_blocks decode_blocks add_blocks",
-            f"form='{form}' {FLAT} memory=...|None|... key=None|7|None weight=0.3 packed=256",
-            exact=True,
-            label=form,
-        )
-        for form in FORMATS
-    ),
+    KernelRow("divide", f"{FLAT} x=extreme divisor=3", exact=True),
     KernelRow(
         "block_absmax encode_lanes decode_lanes add_fixed from_fixed",
         f"{FLAT} scales=small limit=63 ranks=2 exponent=-40 sums=2**60",

@@ -135,27 +135,12 @@ def cast_into(out: Array, x: Array) -> Array:
 
 
 @kernel
-def cast_keeping_into(out: Array, x: Array, memory: Array) -> Array:
-    name = f"cast_keeping_{SHORT_NAMES[out.dtype]}"
-    launch(out, "fold.cu", name, _pieces(x), out, x, memory, x.size)
-    return out
-
-
-@kernel
-def widen_scaled_into(out: Array, x: Array, weight: float, add: bool) -> Array:
-    action = "add" if add else "put"
-    name = f"{action}_scaled_{SHORT_NAMES[x.dtype]}"
-    launch(out, "fold.cu", name, _pieces(out), out, x, out.size, np.float32(weight))
-    return out
-
-
-@kernel
 def divide_into(x: Array, divisor: int) -> Array:
     launch(x, "fold.cu", f"divide_{SHORT_NAMES[x.dtype]}", _pieces(x), x, int(divisor), x.size)
     return x
 
 
-def _table(like: Any, *numbers: int) -> Array:
+def device_table(like: Any, *numbers: int) -> Array:
     """Return numbers, such as addresses, on the device of `like`.
 
     Gradients do not move, so one cached copy serves all steps.
@@ -166,37 +151,6 @@ def _table(like: Any, *numbers: int) -> Array:
 @functools.lru_cache(4096)
 def _cached_table(xp: Any, device: int, *numbers: int) -> Array:
     return constant(np.array(numbers, np.uint64), xp)
-
-
-# codecs.cu
-
-
-@kernel
-def encode_blocks_into(
-    scales: Array, packed: Array, x: Array, form: str, memory: Array | None, key: int | None
-) -> Array:
-    """Launch the operation's kernel. The count of non-finite blocks stays on the device."""
-    non_finite_blocks = namespace(x).zeros(1, np.uint32)
-    residual = NULL if memory is None else memory
-    is_stochastic = np.bool_(key is not None)
-    seed = np.uint32(key or 0)
-    arguments = x, residual, x.size, scales, packed, is_stochastic, seed, non_finite_blocks
-    launch(x, "codecs.cu", f"encode_{form}", WARP * scales.size, *arguments)
-    return non_finite_blocks[0]
-
-
-@kernel
-def decode_blocks_into(out: Array, scales: Array, packed: Array, form: str, weight: float) -> Array:
-    arguments = out, out.size, scales, packed, np.float32(weight)
-    launch(out, "codecs.cu", f"decode_{form}", WARP * scales.size, *arguments)
-    return out
-
-
-@kernel
-def add_blocks_into(acc: Array, scales: Array, packed: Array, form: str, weight: float) -> Array:
-    arguments = acc, acc.size, scales, packed, np.float32(weight)
-    launch(acc, "codecs.cu", f"add_{form}", WARP * scales.size, *arguments)
-    return acc
 
 
 # integers.cu
@@ -320,7 +274,7 @@ def orthonormalize_into(p: Array, lengths: Sequence[int]) -> Array:
     columns = p.shape[1]
     if columns > MAX_COLUMNS:
         return layers.orthonormalize_into(p, lengths)
-    first_rows = _table(p, *layers.starts(lengths, len(p)))
+    first_rows = device_table(p, *layers.starts(lengths, len(p)))
     capacity = 4 if columns <= 4 else MAX_COLUMNS
     name = f"orthonormalise_{capacity}"
     matrix_count = len(lengths)

@@ -7,7 +7,7 @@ from itertools import accumulate
 
 from hpcai.common.integers import ceil_div
 from hpcai.common.xp import Array, namespace
-from hpcai.ops.gpu.launches import WARP, _table, launch
+from hpcai.ops.gpu.launches import WARP, device_table, launch
 
 ROWS_OF_WARP = 4
 SLAB_ROWS = 128
@@ -93,7 +93,7 @@ class LowRank:
         if not items:
             return
         like = arrays[0]
-        tables = _table(like, *self._matrices), _table(like, *first_items)
+        tables = device_table(like, *self._matrices), device_table(like, *first_items)
         arguments = *tables, len(first_items) - 1, self._rank, *arrays
         launch(like, "low_rank.cu", name, threads_per_item * items, *arguments)
 
@@ -101,7 +101,7 @@ class LowRank:
         """Launch a kernel on the elements that are in no matrix, which follow the Q's in `q`."""
         if not self.tail_size:
             return
-        tables = _table(q, *self._unfactored), _table(q, *self._tail_starts)
+        tables = device_table(q, *self._unfactored), device_table(q, *self._tail_starts)
         tail = q[self.q_size :]
         launch(
             q, "low_rank.cu", name, self.tail_size, *tables, len(self._unfactored), tail, *arrays

@@ -13,7 +13,8 @@ import numpy as np
 from hpcai.common.integers import ceil_div
 from hpcai.common.xp import Array, namespace
 from hpcai.ops.blocks import block_count
-from hpcai.ops.gpu.launches import THREADS, WARP, launch
+from hpcai.ops.gpu.collective_launches import code_wire
+from hpcai.ops.gpu.launches import NULL, THREADS, WARP, device_table, launch
 
 SPAN_BLOCKS = 1024
 """The blocks that share their bits in groups.cu."""
@@ -27,6 +28,25 @@ def _warp_per_block(x: Array) -> int:
 def _thread_per_four(x: Array) -> int:
     """Return the threads for four elements of x each."""
     return (x.size + 3) // 4
+
+
+# wire.cu
+
+
+def encode_records(form: str, records: Array, x: Array, residual: Array | None, key: int) -> None:
+    """Write the records of x + residual, and leave the error in `residual`; with None, x alone."""
+    table = device_table(x, 1, 0, 0, 0, 0, x.size)  # one piece and no term; see ops/wire.py
+    arguments = NULL, x, NULL if residual is None else residual, records, np.uint32(key)
+    call = code_wire("encode", form, table, block_count(x.size), *arguments)
+    launch(x, call.file, call.name, call.threads, *call.arguments)
+
+
+def decode_records(form: str, records: Array, out: Array) -> None:
+    """Write the values of `encode_records`'s records to `out`."""
+    table = device_table(out, 1, 1, 0, 0, 0, 0, out.size)  # one piece, and one term at offset 0
+    divisor = 1
+    call = code_wire("decode", form, table, block_count(out.size), records, out, divisor)
+    launch(out, call.file, call.name, call.threads, *call.arguments)
 
 
 # groups.cu

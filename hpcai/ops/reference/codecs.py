@@ -1,6 +1,6 @@
 """References of the operations in blocks.py, groups.py and integers.py, on arrays of any library.
 
-kernels/include/hpcai/blocks.hpp, integers.hpp and kernels/cpu/codecs/groups.cpp do the same in C++.
+kernels/include/hpcai/integers.hpp and kernels/cpu/codecs/ do the same in C++.
 `memory` is the residual of error feedback.
 """
 
@@ -14,55 +14,9 @@ from hpcai.common.xp import namespace
 BLOCK = 256
 GROUPS = 16
 PLANE_BYTES = 32
-LARGEST = {"int8": 127.0, "int4": 7.0, "fp8": 448.0}
-NOT_FINITE = {"int8": -128, "int4": -8, "fp8": 0x7F}
-"""The levels that stand for NaN."""
 
 SMALLEST_SCALE = 2.0**-126
 """A block with a smaller scale counts as zero."""
-
-
-def encode_blocks_into(scales, packed, x, form, memory, key):
-    """Quantize x (+ memory) by blocks, and return the number of non-finite blocks.
-
-    A block's scale maps its absmax to the largest level; for sign, it is the mean magnitude.
-    """
-    xp = namespace(x)
-    with np.errstate(all="ignore"):
-        values = x if memory is None else x + memory
-        rows = in_blocks(values)
-        finite = xp.isfinite(rows)
-        if form == "sign":
-            lengths = _lengths(rows, x.size).astype(np.float32)
-            # `_magnitude_sums` divides by 256, so the lengths are divided too.
-            scale = _magnitude_sums(rows) / (lengths * np.float32(2.0**-8))
-        else:
-            absmax = xp.where(finite, abs(rows), np.float32(0)).max(1)
-            scale = absmax / np.float32(LARGEST[form])
-        scale[scale < np.float32(SMALLEST_SCALE)] = 0
-        level = _levels(rows, scale, form, key)
-        non_finite_blocks = ~finite.all(1)
-        if form == "sign":
-            scale[non_finite_blocks] = np.nan
-        scales[...] = scale
-        packed[...] = _pack(level.reshape(-1)[: x.size], finite.reshape(-1)[: x.size], form)
-        if memory is not None:
-            memory[...] = values - decode_blocks_into(xp.empty_like(x), scales, packed, form, 1.0)
-    return non_finite_blocks.sum()
-
-
-def decode_blocks_into(out, scales, packed, form, weight, add=False):
-    """out = weight * scale * level, or out += that if `add`."""
-    with np.errstate(all="ignore"):
-        scale = namespace(out).repeat(scales, BLOCK)[: out.size]
-        value = np.float32(weight) * (scale * _unpack(packed, out.size, form))
-        out[...] = out + value if add else value
-    return out
-
-
-def add_blocks_into(acc, scales, packed, form, weight):
-    """acc += weight * scale * level."""
-    return decode_blocks_into(acc, scales, packed, form, weight, add=True)
 
 
 def group_scales_into(tops, shares, x, memory):
@@ -214,115 +168,6 @@ def in_blocks(t):
     padded = namespace(t).zeros(round_up(t.size, BLOCK), np.float32)
     padded[: t.size] = t
     return padded.reshape(-1, BLOCK)
-
-
-def _lengths(rows, n):
-    """Return the number of elements in each block."""
-    xp = namespace(rows)
-    return xp.minimum(BLOCK, n - BLOCK * xp.arange(len(rows)))
-
-
-def _magnitude_sums(rows):
-    """Return each row's sum of magnitudes divided by 256, which cannot overflow.
-
-    16 partial sums fix the order of additions.
-    """
-    rows = abs(rows) * np.float32(2.0**-8)
-    part = rows[:, :16]
-    for start in range(16, BLOCK, 16):
-        part = part + rows[:, start : start + 16]
-    for half in (8, 4, 2, 1):
-        part = part[:, :half] + part[:, half : 2 * half]
-    return part[:, 0]
-
-
-def _levels(rows, scales, form, key):
-    """Return the levels of blocks as int8; with a key, rounded stochastically."""
-    xp = namespace(rows)
-    inverse = xp.where(scales > 0, np.float32(1) / scales, np.float32(0))
-    y = rows * inverse[:, None].astype(np.float32)
-    if form == "sign":
-        return xp.where(xp.signbit(rows), np.int8(-1), np.int8(1))
-    random = uniform = None
-    if key is not None:
-        random = random_bits(key, xp.arange(rows.size, dtype=np.uint32)).reshape(rows.shape)
-        uniform = (random >> np.uint32(8)).astype(np.float32) * np.float32(2.0**-24)
-    if form == "fp8":
-        return _fp8(y, random, uniform)
-    if uniform is None:
-        y = xp.rint(y)
-    else:
-        max_level = np.float32(LARGEST[form])
-        y = xp.clip(xp.floor(y + uniform), -max_level, max_level)
-    return xp.nan_to_num(y, nan=0.0, posinf=0.0, neginf=0.0).astype(np.int8)
-
-
-def _fp8(y, random, uniform):
-    """Encode e4m3 with integer arithmetic, which every library has.
-
-    Add random bits below the mantissa's last bit, or round to nearest even; then drop the low bits.
-    `random` (u32) and `uniform` (0 to below 1) are for stochastic rounding, else None. Returns the
-    codes as int8.
-    """
-    xp = namespace(y)
-    bits = y.view(np.uint32)
-    magnitude = bits & np.uint32(0x7FFFFFFF)
-    is_subnormal = magnitude < np.uint32(121 << 23)  # below 2**-6, as f32's bias is 127
-    scaled = abs(y) * np.float32(512)  # in units of the smallest subnormal number, 2**-9
-    if uniform is None:
-        increment = np.uint32((1 << 19) - 1) + (magnitude >> np.uint32(20) & np.uint32(1))
-        subnormal = xp.rint(xp.where(is_subnormal, scaled, np.float32(0)))
-    else:
-        increment = random >> np.uint32(12)
-        subnormal = xp.floor(xp.where(is_subnormal, scaled, np.float32(0)) + uniform)
-    # Change the exponent's bias from 127 to 7, and keep 3 of the 23 bits of mantissa.
-    # 0x7E is the code of the largest number, 448.
-    normal = (magnitude - np.uint32(120 << 23) + increment) >> np.uint32(20)
-    code = xp.minimum(xp.where(is_subnormal, subnormal.astype(np.uint32), normal), np.uint32(0x7E))
-    sign = (bits >> np.uint32(24)) & np.uint32(0x80)
-    return (code | sign).astype(np.uint8).view(np.int8)
-
-
-def _pack(level, finite, form):
-    """Return int8 levels as bytes: 1 bit each for sign, 4 for int4, else 8; low bits first.
-
-    Where `finite` is False the format's code for NaN is stored; sign has none.
-    """
-    xp = namespace(level)
-    if form == "sign":
-        return xp.packbits(level < 0, bitorder="little")
-    level = xp.where(finite, level, np.int8(NOT_FINITE[form]))
-    if form != "int4":
-        return level.view(np.uint8)
-    padded = xp.concatenate([level, xp.zeros(level.size % 2, np.int8)])
-    nibbles = padded.view(np.uint8) & np.uint8(15)
-    return nibbles[::2] | nibbles[1::2] << np.uint8(4)
-
-
-def _unpack(packed, n, form):
-    """Return the first n levels that `_pack` stored, as f32, with NaN for its code."""
-    xp = namespace(packed)
-    if form == "sign":
-        return 1 - 2 * xp.unpackbits(packed, bitorder="little")[:n].astype(np.float32)
-    if form == "fp8":
-        return _from_fp8(packed)
-    if form == "int8":
-        level = packed.view(np.int8)
-    else:
-        nibbles = xp.stack([packed & np.uint8(15), packed >> np.uint8(4)], 1).reshape(-1)[:n]
-        level = (nibbles ^ np.uint8(8)).astype(np.int8) - np.int8(8)  # extends the sign of 4 bits
-    return xp.where(level == NOT_FINITE[form], np.float32(np.nan), level.astype(np.float32))
-
-
-def _from_fp8(code):
-    """Return e4m3 codes (uint8) as f32: 1 bit of sign, 4 of exponent, 3 of mantissa."""
-    xp = namespace(code)
-    exponent = (code >> np.uint8(3) & np.uint8(15)).astype(np.int32)
-    mantissa = (code & np.uint8(7)).astype(np.float32)
-    # Normal numbers have an implicit leading 1, worth 8. 10 is the bias 7, plus 3 mantissa bits.
-    value = xp.ldexp(mantissa + 8 * (exponent > 0), xp.maximum(exponent, 1) - 10)
-    value = xp.where(code & np.uint8(0x7F) == 0x7F, np.float32(np.nan), value)
-    return xp.where(code >= 128, -value, value).astype(np.float32)
 
 
 # Integer sums.

@@ -51,6 +51,13 @@ FORMATS = {
     ),
     "int4": WireFormat("4-bit levels with a scale for each block", bits=4, largest=7, source=_QSGD),
     "sign": WireFormat("signs with a scale for each block", bits=1, source="arXiv:1802.04434"),
+    "fp8sr": WireFormat(
+        "fp8 with stochastic rounding, and no residual",
+        bits=8,
+        largest=448,
+        dtype=float8,
+        stochastic_of="fp8",
+    ),
     "int8sr": WireFormat(
         "int8 with stochastic rounding, and no residual",
         bits=8,
@@ -107,7 +114,8 @@ def encode(
             starts = np.arange(in_residual.start, in_residual.stop, BLOCK).astype(np.uint32)
             steps = np.arange(BLOCK, dtype=np.uint32) * np.uint32(GOLDEN_RATIO)
             random = random_bits(key, starts)[:, None] + steps
-            rows_scaled += random.view(np.int32).astype(np.float32) * NOISE_UNIT
+            noise = random.view(np.int32).astype(np.float32) * NOISE_UNIT
+            rows_scaled = _round_with_noise(form, rows_scaled, noise)
         # Neighboring elements lie in neighboring words, so the kernels pack without shuffles.
         fields = _codes(form, rows_scaled).reshape(len(rows), 32 // BITS[form], -1)
         words = np.bitwise_or.reduce(fields << _shifts(form), axis=1)
@@ -163,6 +171,16 @@ def _scales(form: str, rows: Array, n: int) -> Array:
     # The zeros that pad the last block must not lower its mean.
     lengths = np.minimum(BLOCK, np.arange(n, 0, -BLOCK))
     return sums[:, 0] / (lengths / BLOCK).astype(np.float32)
+
+
+def _round_with_noise(form: str, x: Array, noise: Array) -> Array:
+    """Return the level above or below each x. noise: in units of the distance between the two."""
+    step = np.float32(1)
+    if form in FLOATS:
+        # e4m3 has 8 levels from one power of two to the next, and 8 more below 2**-6.
+        step = np.ldexp(step, np.frexp(np.maximum(abs(x), 2.0**-6))[1] - 4)
+    # Adding 0 turns -0.0 into 0.0, as the kernels' rounding to an integer does.
+    return step * (np.rint(x / step + noise) + 0)
 
 
 def _codes(form: str, x: Array) -> Array:

@@ -64,7 +64,7 @@ PLAIN: dict[str, Callable[..., Codec]] = {
     "int4": quantize.int4,
     "sign": sign,
 }
-"""Name -> codec(), which stands in for the wire format of that name where no schedule runs."""
+"""Name -> codec(), which runs the wire format of that name where no schedule runs."""
 
 
 def _wire(form: str) -> MakeReducer:

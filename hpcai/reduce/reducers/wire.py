@@ -65,7 +65,7 @@ def by_wire(form: str, codec: Codec | None, starts: Sequence[int], seed: int) ->
     """Return the reducer of a wire format.
 
     Args:
-        codec: rounds alike. It serves a program's own collectives, which run no schedules.
+        codec: of the same format. It serves a program's own collectives, which run no schedules.
             None if the format has no such codec.
         starts: where arrays begin in the flat array.
         seed: of stochastic rounding.

@@ -1,8 +1,8 @@
 #include "compress.hpp"
 
-#include "hpcai/blocks.hpp"
+#include "hpcai/context.hpp"
+#include "hpcai/half.hpp"
 #include "../fold/fold_table.hpp"
-#include "../base/parallel.hpp"
 #include "../base/simd.hpp"
 
 namespace hpcai::cpu {
@@ -16,55 +16,6 @@ template <int kWrite = 0>
 inline __attribute__((always_inline)) void prefetch(const float* x, std::size_t count) {
     for (std::size_t i = 0; i < count; i += 16) __builtin_prefetch(x + i, kWrite, 3);
 }
-
-// These take the elements from `first` to n. Whole blocks are spelled out with a constant length, so that their loops unroll; the last may be
-// shorter.
-template <class Form>
-HPCAI_TILE long encode(const float* x, float* memory, std::size_t first, std::size_t n,
-                       float* scales, std::uint8_t* packed, Rounding rounding) {
-    long non_finite_blocks = 0;
-    scales += first / kTileElements;
-    for (std::size_t at = first; at < n; at += kTileElements) {
-        float* residual = memory ? memory + at : nullptr;
-        std::uint8_t* out = packed + at * Form::kBits / 8;
-        const auto counter = std::uint32_t(at);
-        const bool is_full = n - at >= kTileElements;
-        prefetch(x + at + kAhead, kTileElements);
-        const bool finite = is_full ? encode_block<Form>(OneLane{}, x + at, residual, kTileElements,
-                                                         scales++, out, rounding, counter)
-                                    : encode_block<Form>(OneLane{}, x + at, residual, int(n - at),
-                                                         scales++, out, rounding, counter);
-        non_finite_blocks += !finite;
-    }
-    return non_finite_blocks;
-}
-
-template <class Form, bool kAdd>
-HPCAI_TILE void decode(float* out, std::size_t first, std::size_t n, const float* scales,
-                       const std::uint8_t* packed, float weight) {
-    scales += first / kTileElements;
-    for (std::size_t at = first; at < n; at += kTileElements) {
-        const std::uint8_t* in = packed + at * Form::kBits / 8;
-        prefetch<1>(out + at + kAhead, kTileElements);
-        if (n - at >= kTileElements)
-            decode_block<Form, kAdd>(OneLane{}, out + at, kTileElements, *scales++, in, weight);
-        else
-            decode_block<Form, kAdd>(OneLane{}, out + at, int(n - at), *scales++, in, weight);
-    }
-}
-
-struct Codec {
-    long (*encode)(const float*, float*, std::size_t, std::size_t, float*, std::uint8_t*, Rounding);
-    // [written, added]
-    void (*decode[2])(float*, std::size_t, std::size_t, const float*, const std::uint8_t*, float);
-};
-
-template <class Form>
-constexpr Codec kCodec = {vectorized<encode<Form>>,
-                          {vectorized<decode<Form, false>>, vectorized<decode<Form, true>>}};
-
-#define CODEC(NAME, FORM) kCodec<FORM>,
-constexpr Codec kCodecs[] = {HPCAI_FORMATS(CODEC)};
 
 // 64 comparisons become the bits of a word, whose set bits are the indices: no branch for each
 // element.
@@ -113,27 +64,6 @@ HPCAI_TILE void add(float* __restrict memory, const float* __restrict x, std::si
 }
 
 }  // namespace
-
-long encode_blocks(int format, const float* x, float* memory, std::size_t n, float* scales,
-                   std::uint8_t* packed, bool stochastic, std::uint32_t key) {
-    if (format < INT8 || format > SIGN) return -1;
-    const Rounding rounding{stochastic, key};
-    std::atomic<long> non_finite_blocks{0};
-    parallel_for(n, 4, [&](std::size_t i, std::size_t count) {
-        non_finite_blocks +=
-            kCodecs[format].encode(x, memory, i, i + count, scales, packed, rounding);
-    });
-    return non_finite_blocks;
-}
-
-bool decode_blocks(int format, bool add, float* out, std::size_t n, const float* scales,
-                   const std::uint8_t* packed, float weight) {
-    if (format < INT8 || format > SIGN) return false;
-    parallel_for(n, 4, [&](std::size_t i, std::size_t count) {
-        kCodecs[format].decode[add](out, i, i + count, scales, packed, weight);
-    });
-    return true;
-}
 
 std::size_t select_above(const float* x, float* memory, std::size_t n, std::uint32_t threshold,
                          std::size_t capacity, std::uint32_t* index, float* value) {

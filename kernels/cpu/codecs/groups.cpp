@@ -1,6 +1,7 @@
 #include "groups.hpp"
 
-#include "hpcai/blocks.hpp"
+#include "hpcai/context.hpp"
+#include "hpcai/half.hpp"
 #include "../base/simd.hpp"
 
 namespace hpcai::cpu {

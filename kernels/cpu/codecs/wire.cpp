@@ -173,7 +173,7 @@ HPCAI_TILE void decode_records(float* __restrict out, float weight,
                                const Record* __restrict... records) {
     constexpr int W = kWords<Format>;
 #if defined(HPCAI_AVX2)
-    if constexpr (std::is_same_v<Format, E4m3> || std::is_same_v<Format, Half>)
+    if constexpr (std::is_base_of_v<E4m3, Format> || std::is_same_v<Format, Half>)
         if (simd() != Simd::BASELINE) return decode_by_f16c<Format, kAdds>(out, weight, records...);
 #endif
 #pragma GCC unroll 1
@@ -322,16 +322,39 @@ HPCAI_TILE void decode_piece(Piece piece, Terms terms, float* x, float weight) {
     }
 }
 
+// The weight multiplies the decoded values, and not the scale, since a GPU applies it in a pass of
+// its own and must get the same bits.
+template <class Format>
+HPCAI_TILE void decode_weighted_blocks(const Word* record, float* __restrict x, std::size_t n,
+                                       float weight, bool adds) {
+    alignas(64) float values[kBlock];
+    for (std::size_t at = 0; at < n; at += kBlock, record += 1 + kWords<Format>) {
+        for (int w = 0; w < kWords<Format>; w += kLineWords<Format>)
+            prefetch_share<Format>(x + at, w);
+        std::fill_n(values, kBlock, -0.0f);
+        decode_records<Format, true>(values, 1.0f, record);
+        const std::size_t count = std::min<std::size_t>(kBlock, n - at);
+        if (adds)
+            for (std::size_t e = 0; e < count; ++e) x[at + e] += weight * values[e];
+        else
+            for (std::size_t e = 0; e < count; ++e) x[at + e] = weight * values[e];
+    }
+}
+
 // Each format has its own instances, so that no inner loop tests the format or the residual.
 struct Coder {
     // [without a residual, with one]
     void (*encode[2])(Piece, Terms, const float*, float*, unsigned char*, std::uint32_t);
     void (*decode)(Piece, Terms, float*, float);
+    void (*decode_weighted)(const Word*, float*, std::size_t, float, bool);
+    int record_words;
 };
 
 #define CODER(NAME, FORMAT)                                                             \
     {{vectorized<encode_piece<FORMAT, false>>, vectorized<encode_piece<FORMAT, true>>}, \
-     vectorized<decode_piece<FORMAT>>},
+     vectorized<decode_piece<FORMAT>>,                                                  \
+     vectorized<decode_weighted_blocks<FORMAT>>,                                        \
+     1 + kWords<FORMAT>},
 constexpr Coder kCoders[] = {HPCAI_WIRE_FORMATS(CODER)};
 
 // The search for NaN before a step is encoded: the result is NaN if any element is.
@@ -389,6 +412,16 @@ void decode_wire(int format, const std::int64_t* numbers, const unsigned char* s
     // The mean's division is folded into each record's scale, and costs no pass.
     const float weight = 1.0f / float(divisor);
     each_piece(table, [&](Piece piece) { kCoders[format].decode(piece, terms, x, weight); });
+}
+
+void decode_weighted(int format, const unsigned char* records, float* x, std::size_t n,
+                     float weight, bool adds) {
+    const Coder& coder = kCoders[format];
+    parallel_for(n, 4, [&](std::size_t at, std::size_t count) {
+        const Word* first =
+            reinterpret_cast<const Word*>(records) + at / kBlock * coder.record_words;
+        coder.decode_weighted(first, x + at, count, weight, adds);
+    });
 }
 
 // The parts' maxima go through the same loop, since std::max of floats could lose a NaN.

@@ -11,6 +11,10 @@ void encode_wire(int format, const std::int64_t* table, const unsigned char* scr
 void decode_wire(int format, const std::int64_t* table, const unsigned char* scratch, float* x,
                  long divisor);
 
+// As `decode` in hpcai/ops/records.py: x = weight * the n decoded elements, or x += that.
+void decode_weighted(int format, const unsigned char* records, float* x, std::size_t n,
+                     float weight, bool adds);
+
 // The largest magnitude; NaN if there is one.
 float absmax(const float* x, std::size_t n);
 

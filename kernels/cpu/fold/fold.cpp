@@ -55,16 +55,6 @@ void cast_loop(void* out, const void* x, std::size_t n) {
     hpcai::cast(static_cast<Out*>(out), static_cast<const X*>(x), n);
 }
 
-template <class Half>
-void keep_loop(void* out, const float* x, float* memory, std::size_t n) {
-    hpcai::cast_keeping(static_cast<Half*>(out), x, memory, n);
-}
-
-template <class Half, bool kAdd>
-void scale_loop(float* out, const void* x, std::size_t n, float weight) {
-    hpcai::widen_scaled<kAdd>(out, static_cast<const Half*>(x), n, weight);
-}
-
 template <class T>
 void divide_as(void* x, long divisor, std::size_t n) {
     parallel_for(n, sizeof(T), [=](std::size_t i, std::size_t count) {
@@ -150,9 +140,6 @@ constexpr Reductions kOtherTypes[] = {
     {kReductions<fp16>, kReductions<bf16>, kReductions<float>},
     {cast_loop<float, fp16>, cast_loop<float, bf16>},
     {cast_loop<fp16, float>, cast_loop<bf16, float>},
-    {keep_loop<fp16>, keep_loop<bf16>},
-    {{scale_loop<fp16, false>, scale_loop<bf16, false>},
-     {scale_loop<fp16, true>, scale_loop<bf16, true>}},
     nullptr,
 };
 
@@ -241,22 +228,6 @@ bool cast(Type to, Type from, void* out, const void* x, std::size_t n) {
         in_parallel(folds().narrow[to], to, out, from, x, n);
     else
         return false;
-    return true;
-}
-
-bool cast_keeping(Type to, void* out, const float* x, float* memory, std::size_t n) {
-    if (to > BF16) return false;
-    parallel_for(n, 4, [=](std::size_t i, std::size_t count) {
-        folds().keep[to](static_cast<char*>(out) + 2 * i, x + i, memory + i, count);
-    });
-    return true;
-}
-
-bool widen_scaled(Type from, bool add, float* out, const void* x, std::size_t n, float weight) {
-    if (from > BF16) return false;
-    parallel_for(n, 4, [=](std::size_t i, std::size_t count) {
-        folds().scaled[add][from](out + i, static_cast<const char*>(x) + 2 * i, count, weight);
-    });
     return true;
 }
 

@@ -41,10 +41,6 @@ std::size_t itemsize_of(Type type);
 bool fold(Type type, Op op, void* acc, const void* x, std::size_t n);
 // out = x, rounded to nearest even: between f32 and a 16-bit type.
 bool cast(Type to, Type from, void* out, const void* x, std::size_t n);
-// out = x + memory as 16-bit values, and memory = the rounding error.
-bool cast_keeping(Type to, void* out, const float* x, float* memory, std::size_t n);
-// out = weight * x, or out += that if `add`; x has 16 bits.
-bool widen_scaled(Type from, bool add, float* out, const void* x, std::size_t n, float weight);
 // x /= divisor, for the mean.
 bool divide(Type type, void* x, long divisor, std::size_t n);
 

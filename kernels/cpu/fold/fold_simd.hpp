@@ -25,9 +25,7 @@ namespace hpcai::cpu::FOLDS {
 using V = float32x4_t;
 constexpr std::size_t kWidth = 4;
 inline V add(V a, V b) { return vaddq_f32(a, b); }
-inline V sub(V a, V b) { return vsubq_f32(a, b); }
 inline V mul(V a, V b) { return vmulq_f32(a, b); }
-inline V mul(V a, float b) { return vmulq_n_f32(a, b); }
 inline V divide(V a, float b) { return vdivq_f32(a, vdupq_n_f32(b)); }
 // Arm's own maximum and minimum would order -0 and +0, which x86 does not.
 inline V greater(V a, V b) { return vbslq_f32(vornq_u32(vcgtq_f32(a, b), vceqq_f32(a, a)), a, b); }
@@ -61,9 +59,7 @@ inline V load(const BF16Bits* x) { return of_bits(vshll_n_u16(vld1_u16(&x->bits)
 using V = __m512;
 constexpr std::size_t kWidth = 16;
 inline V add(V a, V b) { return _mm512_add_ps(a, b); }
-inline V sub(V a, V b) { return _mm512_sub_ps(a, b); }
 inline V mul(V a, V b) { return _mm512_mul_ps(a, b); }
-inline V mul(V a, float b) { return _mm512_mul_ps(a, _mm512_set1_ps(b)); }
 inline V divide(V a, float b) { return _mm512_div_ps(a, _mm512_set1_ps(b)); }
 inline V greater(V a, V b) {
     return _mm512_mask_blend_ps(
@@ -109,9 +105,7 @@ inline V load(const BF16Bits* x) {
 using V = __m256;
 constexpr std::size_t kWidth = 8;
 inline V add(V a, V b) { return _mm256_add_ps(a, b); }
-inline V sub(V a, V b) { return _mm256_sub_ps(a, b); }
 inline V mul(V a, V b) { return _mm256_mul_ps(a, b); }
-inline V mul(V a, float b) { return _mm256_mul_ps(a, _mm256_set1_ps(b)); }
 inline V divide(V a, float b) { return _mm256_div_ps(a, _mm256_set1_ps(b)); }
 inline V greater(V a, V b) {
     return _mm256_blendv_ps(
@@ -359,56 +353,6 @@ void cast(void* out_, const void* x_, std::size_t n) {
     std::memcpy(out + at, to, (n - at) * sizeof(Out));
 }
 
-// out = x + memory as 16-bit values; memory = the rounding error.
-template <class Half>
-void keep_vector(Half* out, const float* x, float* memory) {
-    const V t = add(load(x), load(memory));
-    store(out, t);
-    store(memory, sub(t, load(out)));
-}
-template <class Half>
-void cast_keeping(void* out_, const float* x, float* memory, std::size_t n) {
-    auto* out = static_cast<Half*>(out_);
-    std::size_t at = 0;
-    for (; at + kWidth <= n; at += kWidth) {
-        __builtin_prefetch(x + at + 1024);
-        __builtin_prefetch(memory + at + 1024);
-        keep_vector(out + at, x + at, memory + at);
-    }
-    if (at == n) return;
-    Half to[kWidth] = {};
-    float from[kWidth] = {};
-    float kept[kWidth] = {};
-    std::memcpy(from, x + at, (n - at) * sizeof(float));
-    std::memcpy(kept, memory + at, (n - at) * sizeof(float));
-    keep_vector(to, from, kept);
-    std::memcpy(out + at, to, (n - at) * sizeof(Half));
-    std::memcpy(memory + at, kept, (n - at) * sizeof(float));
-}
-
-// out = weight * x, or out += that if kAdd.
-template <class Half, bool kAdd>
-void widen_vector(float* out, const Half* x, float weight) {
-    const V value = mul(load(x), weight);
-    store(out, kAdd ? add(load(out), value) : value);
-}
-template <class Half, bool kAdd>
-void widen_scaled(float* out, const void* x_, std::size_t n, float weight) {
-    auto* x = static_cast<const Half*>(x_);
-    std::size_t at = 0;
-    for (; at + kWidth <= n; at += kWidth) {
-        __builtin_prefetch(out + at + 1024);
-        widen_vector<Half, kAdd>(out + at, x + at, weight);
-    }
-    if (at == n) return;
-    Half from[kWidth] = {};
-    float to[kWidth] = {};
-    std::memcpy(from, x + at, (n - at) * sizeof(Half));
-    std::memcpy(to, out + at, (n - at) * sizeof(float));
-    widen_vector<Half, kAdd>(to, from, weight);
-    std::memcpy(out + at, to, (n - at) * sizeof(float));
-}
-
 #if defined(FOLDS_512)
 // A bit for each of 64 elements, which is set if its magnitude reaches the threshold.
 inline std::uint64_t selection_mask(const float* x, I thresholds, I magnitude_mask) {
@@ -495,9 +439,6 @@ const Folds kTable = {
     {kReductions<F16Bits>, kReductions<BF16Bits>, kReductions<F32Bits>},
     {cast<F32Bits, F16Bits>, cast<F32Bits, BF16Bits>},
     {cast<F16Bits, F32Bits>, cast<BF16Bits, F32Bits>},
-    {cast_keeping<F16Bits>, cast_keeping<BF16Bits>},
-    {{widen_scaled<F16Bits, false>, widen_scaled<BF16Bits, false>},
-     {widen_scaled<F16Bits, true>, widen_scaled<BF16Bits, true>}},
     kSelect,
 };
 

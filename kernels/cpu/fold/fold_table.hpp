@@ -9,8 +9,6 @@ namespace hpcai::cpu {
 using FoldRanks = void (*)(void* const*, int, const void* const*, int, long, std::size_t,
                            std::size_t);
 using Fold = void (*)(void*, const void*, std::size_t);
-using Keep = void (*)(void*, const float*, float*, std::size_t);
-using Scaled = void (*)(float*, const void*, std::size_t, float);
 using Select = std::size_t (*)(const float*, std::size_t, std::uint32_t, std::size_t,
                                std::uint32_t*, float*);
 
@@ -31,8 +29,6 @@ struct Reductions {
 struct Folds {
     Reductions reductions[3];  // [F16, BF16, F32]
     Fold widen[2], narrow[2];  // [F16, BF16]: to f32, from f32
-    Keep keep[2];              // [F16, BF16]: as cast_keeping of fold.hpp
-    Scaled scaled[2][2];       // [written, added][F16, BF16]: as widen_scaled of fold.hpp
     Select select;             // as select_above of compress.hpp, or null
 };
 

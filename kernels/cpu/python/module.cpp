@@ -25,7 +25,6 @@
 #include "../fold/fold.hpp"
 #include "../layers/fused.hpp"
 #include "../codecs/groups.hpp"
-#include "hpcai/blocks.hpp"
 #include "hpcai/wire.hpp"
 #include "../codecs/integers.hpp"
 #include "../layers/layers_table.hpp"
@@ -159,26 +158,13 @@ static nb::tuple string_tuple(std::initializer_list<const char*> all) {
     return nb::tuple(out);
 }
 
-// A format's name and bits of a level; with several bits also the largest level and the level that
-// stands for NaN.
-template <class Form>
-static nb::tuple levels(const char* name) {
-    if constexpr (Form::kBits > 1)
-        return nb::make_tuple(name, int(Form::kBits), double(Form::kLargest), int(Form::kNone));
-    else
-        return nb::make_tuple(name, int(Form::kBits));
-}
-
 // Constants that Python defines too, by name, for tests/ops/test_tables.py; members of enumerations
 // are numbered from 0.
 static nb::dict tables() {
     using namespace hpcai::cpu;
     nb::dict all, letters;
-    nb::list formats;
 #define LETTER(NAME, VALUE) letters[#NAME] = std::string(1, VALUE);
     HPCAI_SCALARS(LETTER)
-#define FORMAT(NAME, FORM) formats.append(levels<hpcai::FORM>(#NAME));
-    HPCAI_FORMATS(FORMAT)
     all["kinds"] = string_tuple({HPCAI_KINDS(HPCAI_NAME)});
     all["statuses"] = string_tuple({HPCAI_STATUSES(HPCAI_NAME)});
     all["dtypes"] = string_tuple({HPCAI_TYPES(HPCAI_NAME)});
@@ -196,7 +182,6 @@ static nb::dict tables() {
     all["place_bits"] = kPlaceBits;
     all["slot_alignment"] = alignof(Slot);
     all["most_ranks"] = kMaxRanks;
-    all["formats"] = nb::tuple(formats);
     all["wire_formats"] = string_tuple({HPCAI_WIRE_FORMATS(HPCAI_NAME)});
     all["block"] = hpcai::kTileElements;
     all["smallest_scale"] = double(hpcai::kSmallestScale);
@@ -266,39 +251,15 @@ NB_MODULE(_native, m) {
     m.def("tables", &tables);
     add_codec(m, "encode_wire", &encode_wire);
     add_codec(m, "decode_wire", &decode_wire);
+    add_codec(m, "decode_weighted", &decode_weighted);
     add_codec(m, "copy", &copy);
     add_codec(m, "absmax", &absmax);
-    add_codec(m, "encode_blocks", &encode_blocks);
-    m.def(
-        "decode_blocks",
-        [](int format, bool add, Address out, std::size_t n, Address scales, Address packed,
-           float weight) {
-            require_kernel(decode_blocks(format, add, reinterpret_cast<float*>(out), n,
-                                         reinterpret_cast<const float*>(scales),
-                                         reinterpret_cast<const std::uint8_t*>(packed), weight));
-        },
-        SameOnAllRanks());
     add_codec(m, "group_scales", &group_scales);
     add_codec(m, "encode_groups", &encode_groups);
     add_codec(m, "decode_groups", &decode_groups);
     add_kernel(m, "encode_lossless", &lossless, &Lossless::encode);
     add_kernel(m, "decode_lossless", &lossless, &Lossless::decode);
     add_codec(m, "select_above", &select_above);
-    m.def(
-        "cast_keeping",
-        [](int to, Address out, Address x, Address memory, std::size_t n) {
-            require_kernel(cast_keeping(Type(to), reinterpret_cast<void*>(out),
-                                        reinterpret_cast<const float*>(x),
-                                        reinterpret_cast<float*>(memory), n));
-        },
-        SameOnAllRanks());
-    m.def(
-        "widen_scaled",
-        [](int from, bool add, Address out, Address x, std::size_t n, float weight) {
-            require_kernel(widen_scaled(Type(from), add, reinterpret_cast<float*>(out),
-                                        reinterpret_cast<const void*>(x), n, weight));
-        },
-        SameOnAllRanks());
     add_codec(m, "block_tops", &block_tops);
     add_codec(m, "encode_lanes", &encode_lanes);
     add_codec(m, "decode_lanes", &decode_lanes);

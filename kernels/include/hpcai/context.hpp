@@ -9,28 +9,17 @@ namespace hpcai {
 
 constexpr int kTileElements = 256;
 
-struct OneLane {
-    static constexpr int kPerLane = kTileElements;
+// The codecs give each tile, which they call a block, one scale.
+constexpr std::uint32_t kInfinity = 0x7f800000u;
+// The inverse of a smaller scale could overflow, so its block counts as zero and stays in the
+// residual.
+constexpr float kSmallestScale = 0x1p-126f;
 
-    // How many elements the lane works on in a tile of n, and where in the tile the j-th of them
-    // is.
+struct OneLane {
+    // How many elements the lane works on in a tile of n.
     HPCAI_TILE static int held(int n) { return n; }
-    HPCAI_TILE static std::uint32_t place(int j) { return std::uint32_t(j); }
 
     HPCAI_TILE static std::uint32_t max(std::uint32_t value) { return value; }
-
-    // The sum of `term` over the tile's elements, in sixteen parts, so that its order is the same
-    // for any vectors and lanes.
-    template <class Term>
-    HPCAI_TILE static float sum(const float* x, int n, Term term) {
-        float part[16] = {};
-        for (int j = 0; j + 16 <= n; j += 16)
-            for (int k = 0; k < 16; ++k) part[k] += term(x[j + k]);
-        for (int k = 0; k < n % 16; ++k) part[k] += term(x[n - n % 16 + k]);
-        for (int half = 8; half; half /= 2)
-            for (int k = 0; k < half; ++k) part[k] += part[k + half];
-        return part[0];
-    }
 };
 
 }  // namespace hpcai

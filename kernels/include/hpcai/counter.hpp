@@ -16,11 +16,6 @@ HPCAI_TILE std::uint32_t random_bits(std::uint32_t key, std::uint32_t counter) {
     return x;
 }
 
-// In [0, 1).
-HPCAI_TILE float random_uniform(std::uint32_t key, std::uint32_t counter) {
-    return float(random_bits(key, counter) >> 8) * 0x1p-24f;
-}
-
 // Dropout's generator, as in hpcai/ops/sequence.py: the finalizer of SplitMix64 (Steele, Lea &
 // Flood, OOPSLA 2014).
 HPCAI_TILE std::uint32_t splitmix_bits(std::uint64_t key, std::uint64_t number) {

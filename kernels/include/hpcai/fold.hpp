@@ -74,27 +74,6 @@ HPCAI_TILE void cast(Out* __restrict out, const X* __restrict x, std::size_t n) 
     for (std::size_t i = 0; i < n; ++i) narrow(widen(x[i]), out[i]);
 }
 
-// out = x + memory in 16 bits; memory = the rounding error.
-// This is error feedback, in one pass: what one step rounds away is sent in a later one.
-template <class Half>
-HPCAI_TILE void cast_keeping(Half* __restrict out, const float* __restrict x,
-                             float* __restrict memory, std::size_t n) {
-    for (std::size_t i = 0; i < n; ++i) {
-        const float t = x[i] + memory[i];
-        narrow(t, out[i]);
-        memory[i] = t - widen(out[i]);
-    }
-}
-
-// out = weight * x, or out += that if kAdd.
-// It decodes a 16-bit payload straight into a mean, without an f32 copy of it.
-template <bool kAdd, class Half>
-HPCAI_TILE void widen_scaled(float* __restrict out, const Half* __restrict x, std::size_t n,
-                             float weight) {
-    for (std::size_t i = 0; i < n; ++i)
-        out[i] = kAdd ? out[i] + weight * widen(x[i]) : weight * widen(x[i]);
-}
-
 // Integers truncate towards zero, as in C and in NCCL's average.
 // A true division, since a product with the reciprocal would round differently.
 template <class T>

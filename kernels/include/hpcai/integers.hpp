@@ -7,7 +7,8 @@
 //
 // fixed point: x in units of a power of two, as i64, which holds many sums without a rounding.
 #pragma once
-#include "hpcai/blocks.hpp"
+#include "hpcai/context.hpp"
+#include "hpcai/half.hpp"
 
 namespace hpcai {
 

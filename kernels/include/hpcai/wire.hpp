@@ -4,7 +4,9 @@
 // field e / W of word e % W. So neighboring elements lie in neighboring words, and packing takes
 // only shifts, on vectors of any width.
 #pragma once
-#include "hpcai/blocks.hpp"
+#include "hpcai/context.hpp"
+#include "hpcai/counter.hpp"
+#include "hpcai/half.hpp"
 
 namespace hpcai::wire {
 
@@ -66,10 +68,14 @@ struct SmallFloat {
     static constexpr std::uint32_t kRebias = (128u - (1u << (kExponent - 1))) << 23;
     static constexpr std::int32_t kSmallestNormal = kRebias + (1u << 23);
 
+    // The bits of the power of two from which x's steps are counted.
+    HPCAI_TILE static std::uint32_t binade_of(float x) {
+        const std::int32_t exponent = std::int32_t(bits_of(x) & kInfinity);
+        return exponent > kSmallestNormal ? exponent : kSmallestNormal;
+    }
     HPCAI_TILE static Level round(float x, std::uint32_t) {
         const std::uint32_t sign = bits_of(x) & kSignBit;
-        const std::int32_t exponent = std::int32_t(bits_of(x) & kInfinity);
-        const std::uint32_t binade = exponent > kSmallestNormal ? exponent : kSmallestNormal;
+        const std::uint32_t binade = binade_of(x);
         // The last bit of `anchor` is worth one step of this binade, so the adder rounds. Its low
         // bits hold the code at which the count of steps begins.
         const std::uint32_t first_code = (binade - kSmallestNormal) >> kDropped;
@@ -90,6 +96,14 @@ struct SmallFloat {
 
 struct E4m3 : SmallFloat<4, 3> {
     HPCAI_TILE static float scale(float absmax) { return absmax / 448.0f; }
+};
+
+// Within a binade the levels are equally far apart, so x is rounded as an integer of such steps.
+struct StochasticE4m3 : E4m3 {
+    HPCAI_TILE static Level round(float x, std::uint32_t random) {
+        const float step = float_of(binade_of(x)) / 8;
+        return E4m3::round(step * Integer<8, true>::round(x / step, random).value, 0);
+    }
 };
 
 // The scale is a power of two, which changes no mantissa.
@@ -129,6 +143,7 @@ using Stochastic4 = Integer<4, true>;
     EACH(bf16, Bfloat)           \
     EACH(fp16, Half)             \
     EACH(fp8, E4m3)              \
+    EACH(fp8sr, StochasticE4m3)  \
     EACH(int8, Nearest8)         \
     EACH(int8sr, Stochastic8)    \
     EACH(int4, Nearest4)         \

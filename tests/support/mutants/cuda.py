@@ -29,7 +29,6 @@ PIECES = "cuda/pieces.hpp"
 WARP = "cuda/warp.hpp"
 ROWS = "cuda/rows.hpp"
 FOLD = "cuda/fold.cu"
-CODECS = "cuda/codecs.cu"
 INTEGERS = "cuda/integers.cu"
 OF_ROWS = "cuda/rows.cu"
 OPTIMIZERS = "cuda/optimizers.cu"
@@ -48,8 +47,7 @@ TABLE = "../doctor/test_selfcheck.py::test_no_kernel_reads_beside_its_arrays"
 TESTS = {
     PIECES: ["test_fold.py"],
     FOLD: ["test_fold.py"],
-    WARP: ["test_codecs.py"],
-    CODECS: ["test_codecs.py"],
+    WARP: ["test_warp.py"],
     INTEGERS: ["test_integers.py"],
     ROWS: ["test_layers.py", TABLE, "-k", "squares or beside"],
     OF_ROWS: ["test_layers.py", TABLE, "-k", "cross or beside"],
@@ -79,8 +77,6 @@ BY_HAND = (
     Fault(FOLD, "aligned = aligned && phase<V>(xs[r] + from) == first;", "aligned = aligned && phase<V>(xs[0] + from) == first;",
           "one rank's array is not aligned"),
     Fault(WARP, "int distance = 16;", "int distance = 8;", "the maximum of half a warp before sm_80"),
-    Fault(CODECS, "half |= __shfl_xor_sync(kFullMask, half, other)", "half |= __shfl_xor_sync(kFullMask, half, other / 2)",
-          "signs of the wrong lanes"),
     Fault(INTEGERS, "store_tile(memory, error_term, tile, n);\n        if", "store_tile(memory, error_term, tile / 512 * 512, n);\n        if",
           "two warps write the memory of one tile"),
     Fault(INTEGERS, "if (Warp::lane() == 0) absmaxes", "if (Warp::lane() == 0 && count == 256) absmaxes", "the last tile has no largest magnitude"),

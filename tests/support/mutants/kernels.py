@@ -20,12 +20,12 @@ from typing import NamedTuple
 
 from tests.support.mutants.trial import copied
 
-BLOCKS = "include/hpcai/blocks.hpp"
+WIRE = "include/hpcai/wire.hpp"
+WIRE_LOOPS = "cpu/codecs/wire.cpp"
 INTEGERS = "include/hpcai/integers.hpp"
 FOLD = "include/hpcai/fold.hpp"
 FOLD_RANKS = "include/hpcai/fold_ranks.hpp"
 HALF = "include/hpcai/half.hpp"
-FP8 = "include/hpcai/fp8.hpp"
 SIMD = "cpu/fold/fold_simd.hpp"
 COMPRESS = "cpu/codecs/compress.cpp"
 ROWS = "cpu/layers/rows.hpp"
@@ -52,42 +52,28 @@ class Fault(NamedTuple):
 
 
 FAULTS = (
-    Fault(BLOCKS, "std::nearbyint(values[j] * inverse)", "std::floor(values[j] * inverse + 0.5f)", "ties upwards"),
-    Fault(BLOCKS, "y > kMaxLevel ? kMaxLevel : y < -kMaxLevel ? -kMaxLevel : y", "y > kMaxLevel ? kMaxLevel : y", "no lower limit of levels"),
-    Fault(BLOCKS, "(level[2 * j + 1] & 15) << 4", "(level[2 * j + 1] & 7) << 4", "int4 loses a sign"),
-    Fault(BLOCKS, "std::int8_t(std::int8_t(in[n / 2] << 4) >> 4)", "std::int8_t(in[n / 2] & 15)", "int4's last level unsigned"),
-    Fault(BLOCKS, "int(bits_of(values[j]) >> 31)", "int(values[j] < 0)", "sign of -0 and NaN"),
-    Fault(BLOCKS, "std::fabs(x) * 0x1p-8f", "x * 0x1p-8f", "sum of values, not of magnitudes"),
-    Fault(BLOCKS, "(float(n) * 0x1p-8f)", "1.0f", "mean of a short block over 256"),
-    Fault(BLOCKS, "const bool finite = absmax_bits < kInfinity;", "const bool finite = absmax_bits <= kInfinity;", "infinity is finite"),
-    Fault(BLOCKS, "if (magnitude < kInfinity && magnitude > absmax_bits)", "if (magnitude > absmax_bits)", "scale of what is not finite"),
-    Fault(BLOCKS, "memory[j] = values[j] - block_scale *", "memory[j] = x[j] - block_scale *", "old memory forgotten"),
-    Fault(BLOCKS, "if (block_scale < kSmallestScale) block_scale = 0.0f;", "", "scales below the smallest"),
-    Fault(BLOCKS, "kAdd ? out[j] + value : value", "value", "decoding does not add"),
+    Fault(WIRE, "scale < kSmallestScale ? 0.0f : scale", "scale", "scales below the smallest"),
+    Fault(WIRE, "float_of(binade_of(x)) / 8", "float_of(binade_of(x)) / 16", "fp8's noise is half a step"),
+    Fault(WIRE_LOOPS, "x[at + e] += weight * values[e]", "x[at + e] = weight * values[e]", "decoding does not add"),
     Fault(INTEGERS, "absmax_bits < kInfinity ? absmax_bits : 0x7fc00000u", "absmax_bits", "infinite top is not NaN"),
     Fault(INTEGERS, "y > -max_level ? (y < max_level ? y : max_level) : -max_level", "y < max_level ? y : max_level", "no lower limit of lanes"),
     Fault(INTEGERS, "memory[j] -= scale * level;", "memory[j] -= scale * y;", "what the limit cut off is forgotten"),
     Fault(INTEGERS, "std::int64_t(std::nearbyint(double(x[i]) * per_unit))", "std::int64_t(double(x[i]) * per_unit)", "cut, not rounded"),
     Fault(FOLD, "(a > b || a != a) ? a : b", "a > b ? a : b", "max loses a NaN"),
-    Fault(FOLD, "memory[i] = t - widen(out[i]);", "memory[i] = x[i] - widen(out[i]);", "cast forgets the old memory"),
     Fault(FOLD, "x[i] = x[i] / divisor", "x[i] = T(x[i] * (1.0 / double(divisor)))", "mean by a reciprocal"),
     Fault(FOLD_RANKS, "n_outs == 2 ? outs[1] : outs[0]", "outs[0]", "the second result is not written"),
     Fault(FOLD_RANKS, "for (int r = 1; r < ranks; ++r) {", "for (int r = ranks - 1; r > 0; --r) {", "another order of ranks"),
     Fault(HALF, "(bits + 0x7fffu + ((bits >> 16) & 1u)) >> 16", "(bits + 0x8000u) >> 16", "bf16 ties upwards"),
     Fault(HALF, "magnitude < (113u << 23) ? subnormal", "magnitude < (112u << 23) ? subnormal", "fp16 subnormals begin too low"),
     Fault(HALF, "magnitude >= 0x47800000u ? special", "magnitude >= 0x47900000u ? special", "what is beyond fp16 is NaN"),
-    Fault(FP8, "+ 0x7ffffu + ((magnitude >> 20) & 1u)) >> 20", "+ 0x80000u) >> 20", "fp8 ties upwards"),
-    Fault(FP8, "magnitude < 8u ? subnormal : normal", "magnitude < 7u ? subnormal : normal", "fp8's largest subnormal"),
     Fault(SIMD, "broadcast(1)), broadcast(0x7fff))", "broadcast(1)), broadcast(0x8000))", "bf16 rounds too high in vectors"),
     Fault(SIMD, "inline I quiet_upper(V v) { return bit_or(bits_of(v), broadcast(0x400000)); }",
           "inline I quiet_upper(V v) { return bits_of(v); }", "a NaN becomes infinity in bf16"),
     Fault(SIMD, "shift_right(where_nan(v, quiet_upper(v), round_to_upper(v)))", "shift_right(round_to_upper(v))", "a NaN is rounded to infinity"),
     Fault(SIMD, "std::memcpy(outs[o] + at + i, copy, count * sizeof(T));", "std::memcpy(outs[o] + at + i, copy, sizeof copy);",
           "writes behind the array"),
-    Fault(SIMD, "store(memory, sub(t, load(out)));", "store(memory, sub(load(x), load(out)));", "vector cast forgets memory"),
     Fault(COMPRESS, "& 0x7fffffffu) >= threshold) {", "& 0x7fffffffu) > threshold) {", "selection's tail is strict"),
     Fault(COMPRESS, "for (std::size_t i = kept; i < found", "for (std::size_t i = 0; i < found", "places move twice"),
-    Fault(COMPRESS, "const auto counter = std::uint32_t(at);", "const auto counter = std::uint32_t(0);", "the same dice in each block"),
     Fault(ROWS, "sums[i] = sum;", "sums[i] = sum_of(total);", "exponentials of a row's tail"),
     Fault(ROWS, "- shift - normalized * projection) * inv_std", "- normalized * projection) * inv_std", "a norm's gradient without its mean"),
     Fault(ROWS, "put(dbias + j, get(dbias + j) + biases)", "put(dbias + j, biases)", "bias's gradient of the last rows alone"),

@@ -13,11 +13,6 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         "return sqrt(square) if square > 0 else square",
     ): "the root of 0 is 0",
     (
-        "hpcai/compress/sign.py",
-        'return blockwise("sign", stochastic=False, seed=0)',
-        'return blockwise("sign", stochastic=True, seed=0)',
-    ): "signs are not rounded",
-    (
         "hpcai/compress/quantize.py",
         "def int4(stochastic: bool = False, seed: int = 0) -> Codec:",
         "def int4(stochastic: bool = False, seed: int = 1) -> Codec:",

@@ -59,8 +59,6 @@ CASES = {
     "fold_into half": ({"acc": f(9), "x": half(9)}, ("max",), set()),
     "cast_into": ({"out": half(9), "x": f(9)}, (), set()),
     "cast_into bf16": ({"out": f(9), "x": f(9).astype(bfloat16)}, (), set()),
-    "cast_keeping_into": ({"out": half(9), "x": f(9), "memory": f(9)}, (), set()),
-    "widen_scaled_into": ({"out": f(9), "x": half(9)}, (0.5, True), set()),
     "divide_into": ({"x": f(9)}, (3,), {*ALONE, ("x", "one dim more")}),
     "matmul_into": (
         {"out": f(3, 4), "a": f(3, 5), "b": f(5, 4)},
@@ -438,21 +436,6 @@ CASES = {
     "scale_into": ({"y": f(3, 4), "x": f(3, 4)}, (0.3,), set()),
     "soft_cap_into": ({"y": f(3, 4), "tanh": f(3, 4), "x": f(3, 4)}, (2.0,), set()),
     "soft_cap_backward_into": ({"dx": f(3, 4), "dy": f(3, 4), "tanh": f(3, 4)}, (), set()),
-    "encode_blocks_into": (
-        {"scales": f(2), "packed": u8(257), "x": f(257), "memory": f(257)},
-        {"form": "int8"},
-        set(),
-    ),
-    "decode_blocks_into": (
-        {"out": f(257), "scales": f(2), "packed": u8(129)},
-        ("int4",),
-        {("out", "first dim long")},
-    ),
-    "add_blocks_into": (
-        {"acc": f(257), "scales": f(2), "packed": u8(33)},
-        ("sign",),
-        {("acc", "first dim long")},
-    ),
     "select_above": ({"x": f(70), "memory": f(70)}, {"threshold": 1.0, "room": 5}, set()),
     "scatter_add_into": (
         {"acc": f(9), "index": i(0, 8, 3, dtype=np.uint32), "value": f(3)},

@@ -146,7 +146,7 @@ def test_a_codec_for_cupy_gets_no_numpy_array_on_two_nodes(tmp_path, monkeypatch
         report = json.loads((tmp_path / name / "summary.json").read_text())["compression"]
         assert report["sender"] == "node"
         sent.append(report["sent_bytes"] / report["plain_bytes"])
-    assert sent == [pytest.approx(0.5, abs=0.02)] * 2
+    assert sent == [pytest.approx(0.5, abs=0.04)] * 2  # with scales and padding
 
 
 @pytest.mark.slow

@@ -108,7 +108,8 @@ def test_hidden(text, numbers):
         (["--seed", str(10**23)], "--seed: expected an integer from 0 to"),
         (
             ["--compress", "zip"],
-            "--compress: expected one of none, bf16, fp16, fp8, int8, int4, sign, int8sr, int4sr, "
+            "--compress: expected one of none, bf16, fp16, fp8, int8, int4, sign, fp8sr, int8sr, "
+            "int4sr, "
             "int8sum, dynamiq:BITS, topk:RATIO, randomk:RATIO, powersgd:RANK, reproducible; got 'zip'",
         ),
         (["--compress", "topk"], "as in topk:0.01; got 'topk'"),
