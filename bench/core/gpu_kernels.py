@@ -10,7 +10,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai import ops
+from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.gpu import wire_tables
+from hpcai.comm.gpu.wire_plan import Coding, Source, Term
+from hpcai.comm.gpu.wire_tables import OWN_RANK
 from hpcai.common.xp import bfloat16
 from hpcai.compress import random_k
 from hpcai.compress.top_k import largest
@@ -18,6 +22,7 @@ from hpcai.ops import wire
 from hpcai.ops.gpu import collective_launches as launches
 from hpcai.ops.gpu.copy_launches import copy_arrays
 from hpcai.reduce.reducers.power_sgd import power_sgd
+from hpcai.reduce.reducers.wire import flat_call
 
 BUFFERS = 3
 """Sets of arrays that the calls use in turn, to defeat the caches."""
@@ -112,21 +117,27 @@ def _call(xp: Any, launch: launches.KernelCall, *arrays: Any) -> Call:
 
 
 def _coding(direction: str, form: str, terms: int, xp: Any, n: int) -> Call:
-    """Return a step of a compressed schedule. terms: 1 if it reads another node's records."""
-    blocks = ops.block_count(n)
+    """Return a step of a compressed mean. terms: 1 if it reads another node's records."""
     x = normal(xp, n)
     residual = xp.zeros(n, np.float32)
-    received, sent = (xp.empty(blocks * wire.record_bytes(form), np.uint8) for _ in range(2))
-    tables = [xp.asarray(wire.table(np.array([[0, 0, 0, n]]), offsets)) for offsets in ([], [0])]
+    mean = wire_tables.mean_of_runs(flat_call(form, (), n), x.dtype)
+    (stage,) = wire_tables.stages(NodeLayout("a"), 0, mean, 1, wire_tables.exact_pieces(mean, 0))
+    count = stage.record_count
+    received, sent = (xp.empty(count * wire.record_bytes(form), np.uint8) for _ in range(2))
+    table = xp.asarray(wire_tables.table_of(stage.pieces, stage.order))
+    arrays = xp.asarray(np.array([[x.data.ptr, 0, 0], [residual.data.ptr, 0, 0]], np.uint64))
 
-    def code(direction: str, table: Any, out: Any) -> launches.KernelCall:
-        key, divisor = np.uint32(0), 1
-        rest = (residual.data.ptr, out.data.ptr, key) if direction == "encode" else (divisor,)
-        places = table.data.ptr, blocks, received.data.ptr, x.data.ptr
-        return launches.code_wire(direction, form, *places, *rest)
+    def code(direction: str, terms: int, out: Any) -> Call:
+        step = Coding(0, range(count), [Source(OWN_RANK)], [Term(OWN_RANK, 0, 0, count)] * terms)
+        operands = xp.asarray(step.operands())
+        places = table.data.ptr, 0, count, operands.data.ptr, arrays.data.ptr, 0, received.data.ptr
+        factor, key, divisor = np.float32(1).view(np.uint32), np.uint32(0), 1
+        rest = (factor, 0, out.data.ptr, key) if direction == "encode" else (divisor,)
+        launch = launches.on_stage(f"{direction}_stage_{form}", count, *places, *rest)
+        return _call(xp, launch, x, residual, received, sent, table, arrays, operands)
 
-    code("encode", tables[0], received).run(xp)
-    return _call(xp, code(direction, tables[terms], sent), x, residual, received, sent, tables)
+    code("encode", 0, received)()
+    return code(direction, terms, sent)
 
 
 def _on_node(kind: str, all_blocks: bool, xp: Any, n: int) -> Call:

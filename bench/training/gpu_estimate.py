@@ -68,7 +68,10 @@ def seconds(nodes: int, plans: Sequence[WirePlan], gigabits: int, by_nccl: bool 
 
 
 class _Clocks:
-    """The host queues work ahead. A launch costs its time twice: on the host, and on its stream."""
+    """The host queues work ahead, and events and fills of a few bytes cost only the host.
+
+    A launch costs its time on its stream too, as it does in the estimates of the rivals.
+    """
 
     def __init__(self, nodes: int, gigabits: int, by_nccl: bool):
         self.host = self.stream = self.link = 0.0
@@ -80,7 +83,7 @@ class _Clocks:
     def add_call(self, plan: WirePlan) -> None:
         self.host += 2 * HOSTS.node_call_s + self._tree_levels * HOSTS.message_s  # the comparison
         # The upload of the addresses, and the fills of the verdict and of the watchdog's counters.
-        self._queue(4 * COSTS.launch_s, 4 * COSTS.event_s)
+        self._queue(4 * COSTS.launch_s)
         self._add_events(4)  # for the calls before and after, and for the backward pass
         for step in plan.steps:
             match step:
@@ -93,19 +96,19 @@ class _Clocks:
                 case Coding():
                     self._add_coding(step)
                 case NodeBarrier():
-                    self._queue(GPUS * COSTS.event_s + HOSTS.node_call_s, 2 * COSTS.event_s)
+                    self._queue(GPUS * COSTS.event_s + HOSTS.node_call_s)
                 case Ready(stage):
                     self._add_events(1)
                     self._ready[stage] = self.stream
                 case Round():
                     self._add_round(step)
 
-    def _queue(self, host_s: float, stream_s: float) -> None:
+    def _queue(self, host_s: float, stream_s: float = 0) -> None:
         self.host += host_s
         self.stream = max(self.stream, self.host) + stream_s
 
     def _add_events(self, count: int) -> None:
-        self._queue(count * COSTS.event_s, count * COSTS.event_s)
+        self._queue(count * COSTS.event_s)
 
     def _add_kernel(self, nbytes: float = 0, more_s: float = 0) -> None:
         self._queue(COSTS.launch_s, COSTS.launch_s + nbytes * MEMORY_BYTE_S + more_s)
@@ -135,7 +138,7 @@ class _Clocks:
         spans = [span for one in step.transfers for span in (one.sent, one.received)]
         launches = 1 + sum(span.start % ALIGNMENT > 0 for span in spans)  # those take a copy
         self.host += launches * COSTS.launch_s + 2 * COSTS.event_s
-        queued_s = launches * COSTS.launch_s + 2 * COSTS.event_s + NCCL_HOP_S
+        queued_s = launches * COSTS.launch_s + NCCL_HOP_S
         self.link = max(self.link, ready, self.host) + queued_s + transfer_s
         self.stream = max(self.stream, self.link)
         self._add_events(1)

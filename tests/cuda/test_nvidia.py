@@ -11,7 +11,7 @@ import pytest
 from tests.support.kernels import nvidia
 from tests.support.kernels.cuda_nvidia import FILES
 
-WITH_FALLBACK = ("groups.cu", "integers.cu", "low_rank.cu", "wire.cu")
+WITH_FALLBACK = ("groups.cu", "integers.cu", "low_rank.cu", "wire.cu", "wire_stages.cu")
 """Files whose code differs before sm_80, by Warp::max."""
 
 WIDE = {

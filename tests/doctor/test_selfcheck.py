@@ -74,7 +74,7 @@ FAULTS = {
     "low_rank.cu": ("= residual[at] + x[at];", "= x[at];", "take_unfactored"),
     "optimizers.cu": ("factor * std::sqrt(sums[2])", "std::sqrt(sums[2])", "decide"),
     "rows.cu": ("sum += at + k < columns ? exp", "sum += at + k <= columns ? exp", "softmax"),
-    "wire.cu": ("residual[piece.position + e] = v", "residual[piece.position + e] += v", "encode"),
+    "wire_stages.cu": ("sum[j] += values[j]", "sum[j] -= values[j]", "encode"),
     "orthonormal.cu": ("__syncthreads();\n        if (warp == 0)", "if (warp == 0)", "ortho"),
     "rails.cu": ("source[at + j] = 0.0f", "source[at + j + (1L << 44)] = 0.0f", "move_outside"),
     "sequence.cu": ("const long step =", "const lung step =", ""),

@@ -11,7 +11,15 @@ import numpy as np
 from hpcai.comm.communicator import Communicator
 from hpcai.common.xp import DTYPES
 from hpcai.doctor.selfcheck.comparison import ROUNDING, Case, differences
-from hpcai.reduce import CODECS, ErrorFeedbackState, by_name, reduce_with_residual, total_residual
+from hpcai.ops import records, wire
+from hpcai.reduce import (
+    CODECS,
+    ErrorFeedbackState,
+    GradientReducer,
+    by_name,
+    reduce_with_residual,
+    total_residual,
+)
 
 PLACES = (0, (3,)), (3, (131, 9)), (1182, (23, 37)), (2033, (18,))
 """The start and shape of each array in a codec's gradient."""
@@ -31,6 +39,9 @@ def cases(comm: Communicator, xp: Any, many: int, algorithms: str) -> Iterator[C
     for row in CODECS:
         name = row.replace("BITS", "4").replace("RATIO", "0.1").replace("RANK", "2")
         yield f"codec {name}", partial(_codec, comm, xp, name)
+    yield "gradients of three types in fp8", partial(_gradients, comm, xp)
+    for form in wire.FORMATS:
+        yield f"records in {form}", partial(_records, xp, form)
 
 
 def _allreduce(
@@ -79,3 +90,30 @@ def _codec(comm: Communicator, xp: Any, name: str) -> Iterator[str]:
     for actual, expected in zip(steps(xp), steps(np), strict=True):
         yield from differences("the mean", actual[0], expected[0], tolerance)
         yield from differences("the residual", actual[1], expected[1], tolerance)
+
+
+def _gradients(comm: Communicator, xp: Any) -> Iterator[str]:
+    """Check a step with a huge value, which must leave no residual, and the step after it."""
+    values = np.random.default_rng(comm.rank).standard_normal((2, 3, LENGTH), np.float32)
+    values[0, 0, 0] = 1e31 * comm.rank
+
+    def means(library: Any) -> Iterator[Any]:
+        reducer = GradientReducer(comm, "fp8")
+        for rows in values:
+            pairs = zip(rows, ("f32", "bf16", "f16"), strict=True)
+            yield from reducer.mean([library.array(x.astype(DTYPES[name])) for x, name in pairs])
+
+    for actual, expected in zip(list(means(xp)), means(np), strict=True):
+        yield from differences("the mean", actual, expected)
+
+
+def _records(xp: Any, form: str) -> Iterator[str]:
+    """Check that a GPU codes one array as the CPU does, as the objects of hpcai.compress need."""
+
+    def coded(library: Any) -> tuple[Any, Any]:
+        x, residual = library.array(np.random.default_rng(0).random((2, LENGTH), np.float32))
+        payload = records.encode(form, x, residual, 7)
+        return records.decode(form, payload, x, 1.0, add=False), residual
+
+    for name, actual, expected in zip(("x", "the residual"), coded(xp), coded(np), strict=True):
+        yield from differences(name, actual, expected)

@@ -98,17 +98,16 @@ def announce_launches(broken_files: Iterable[str]) -> None:
         if file in broken_files:
             raise BrokenFile(file)
         say(kernel=f"{file}:{name}")
-
-        def first_launch(*arguments: Any, **named: Any) -> None:
-            xp.cuda.Device(number).synchronize()  # an earlier kernel's error is not this file's
-            try:
-                find(xp, number, file, name)(*arguments, **named)  # CUDA may load only now
-            except Exception:
-                say(broken_file=file)
-                raise
-            loaded.add(file)
-
-        return find(xp, number, file, name) if file in loaded else first_launch
+        if file in loaded:
+            return find(xp, number, file, name)
+        xp.cuda.Device(number).synchronize()  # an earlier kernel's error is not this file's
+        try:
+            function = find(xp, number, file, name)  # CUDA loads it now at the latest
+        except Exception:
+            say(broken_file=file)
+            raise
+        loaded.add(file)
+        return function
 
     vars(compiled)["kernel"] = kernel
 

@@ -140,6 +140,6 @@ def code_wire(direction: str, form: str, table: Any, blocks: int, *arguments: An
     )
 
 
-def on_stage(name: str, blocks: int, *arguments: int) -> KernelCall:
+def on_stage(name: str, blocks: int, *arguments: Any) -> KernelCall:
     """Run a kernel of wire_stages.cu, which lists the arguments, on so many blocks."""
     return KernelCall("wire_stages.cu", name, WARP * blocks, arguments)
