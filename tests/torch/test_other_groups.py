@@ -62,7 +62,7 @@ def test_compress_says_before_the_first_step_what_it_does(tmp_path):
         "torch.float32: rounded",
         "gradients of torch.float64 are not compressed",
         "torch.float64: exact",
-        "--compress has no effect on a model of FSDP2",
+        "FSDP2 models compress gradients with fp8",
         "sharded",
     ]
     assert [part for line in lines for part in expected if part in line] == expected

@@ -210,7 +210,7 @@ class _Planner:
         """Return memory that suits each of these stages, on each rank of the node."""
         sizes = np.array([self._sizes(stage) for stage in stages], np.int64)
         sizes = sizes.reshape(-1, len(_Slot._fields)).max(axis=0, initial=0)
-        ends = self.nbytes + round_up(sizes, ALLOCATION_ALIGNMENT).cumsum()
+        ends = self.nbytes + np.cumsum([round_up(size, ALLOCATION_ALIGNMENT) for size in sizes])
         slot = _Slot(self.nbytes, *ends[:-1].tolist())
         self.nbytes = int(ends[-1])
         return slot

@@ -24,7 +24,6 @@ from hpcai.comm.algorithms.compressed import BUFFER, LENGTH, OFFSET, CompressedC
 from hpcai.comm.algorithms.hierarchical import Place
 from hpcai.comm.algorithms.schedule import FIRST_RUN
 from hpcai.comm.base.layout import NodeLayout
-from hpcai.common.integers import round_up
 from hpcai.common.text import counted
 from hpcai.common.xp import DTYPES, Array
 from hpcai.ops.blocks import BLOCK
@@ -314,7 +313,7 @@ def _order(
     blocks = first_block + lengths.cumsum() - lengths
     counts = np.bincount(distances, lengths, nodes).astype(np.int64)
     if lengths.sum() >= MIN_ALIGNED_BLOCKS * nodes:
-        padding = round_up(counts, ALIGNED_RECORDS) - counts
+        padding = -counts % ALIGNED_RECORDS
         padded = np.flatnonzero(padding)
         distances = np.append(distances, padded)
         lengths = np.append(lengths, padding[padded])

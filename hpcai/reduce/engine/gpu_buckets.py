@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.checking.checks import COMPRESSED
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.gpu import doors
@@ -55,7 +56,7 @@ class GpuBuckets:
         self._converted = {i for i, x in enumerate(specs) if not x.on_gpu or x.dtype not in TYPES}
         exact = [WireArray(prod(x.shape), x.dtype if x.dtype in TYPES else F32) for x in specs]
         arrays = exact.copy()
-        calls = []
+        calls: list[CompressedCall] = []
         self._residuals: list[Array | None] = []
         for reducer, of_bucket in zip(reducers, places, strict=True):
             (part,) = reducer.parts

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -13,8 +14,9 @@ import torch.distributed as dist
 
 from hpcai.comm import Communicator
 from hpcai.common import arena
+from hpcai.common.integers import round_up
 from hpcai.common.text import short_repr
-from hpcai.common.xp import namespace
+from hpcai.common.xp import Array, namespace
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.ops import foreign
 from hpcai.reduce import FOR_SHARDS, BucketCompression, BucketReducer, advice, bucket_reducers
@@ -52,6 +54,11 @@ def _twin_of(group: dist.ProcessGroup, device: torch.device) -> _Twin:
     return _twins[group]
 
 
+def _view(x: torch.Tensor) -> Array:
+    view: Array = array(x) if x.is_cpu else foreign.cupy_view(x)
+    return view
+
+
 class ShardedHook:
     """The reduce-scatter of a sharded model. It keeps no residuals."""
 
@@ -80,74 +87,75 @@ class ShardedHook:
 
         Returns: with `async_op` a handle, unless the call has ended or a stream orders it.
         """
-        is_own = isinstance(group, ProcessGroupHpcai)
-        if has_no_values([output_tensor]) or not (is_own or self._may_compress(input_tensor)):
+        if has_no_values([output_tensor]):
             return dist.reduce_scatter_tensor(output_tensor, input_tensor, op, group, async_op)
-        if not is_own:
-            self._through_twin(output_tensor, input_tensor, group, op)
-            return None  # as for PyTorch's own calls, the current stream has the result
+        if not isinstance(group, ProcessGroupHpcai):
+            if self._compressed_through_twin(output_tensor, input_tensor, group, op):
+                return None
+            return dist.reduce_scatter_tensor(output_tensor, input_tensor, op, group, async_op)
         overlaps = async_op and group.queue.overlaps
-        call = partial(self._reduce_scatter, output_tensor, input_tensor, group.comm, op, overlaps)
+        call = partial(self._on_own_group, output_tensor, input_tensor, group.comm, op, overlaps)
         return group.queue.submit(call, [output_tensor]) if async_op else group.queue.run(call)
 
-    def _may_compress(self, x: torch.Tensor) -> bool:
-        has_codec = (self._choice or self._compress) != "none"
-        is_long = x.numel() >= max(1, self._smallest)
-        return has_codec and is_long and x.dtype != torch.float64 and not x.is_complex()
-
-    def _through_twin(self, output_tensor: Any, input_tensor: Any, group: Any, op: Any) -> None:
-        twin, stream = _twin_of(group, input_tensor.device)
-        if self._compress == "auto" and len(twin.comm.layout.nodes) == 1:
-            dist.reduce_scatter_tensor(output_tensor, input_tensor, op, group)
-        elif stream is None:
-            self._reduce_scatter(output_tensor, input_tensor, twin.enter(), op)
-        else:
-            with stream.after(stream.mark()):
-                self._reduce_scatter(output_tensor, input_tensor, twin.enter(), op)
-            stream.join()  # before PyTorch reads the output, or frees the input
-
-    def _reduce_scatter(
-        self,
-        output_tensor: Any,
-        input_tensor: Any,
-        comm: Communicator,
-        op: Any,
-        overlaps: bool = False,
+    def _on_own_group(
+        self, output: Any, x: Any, comm: Communicator, op: Any, overlaps: bool = False
     ) -> None:
-        n = input_tensor.numel()
-        codec = self._compress
-        x = input_tensor
-        view = array if x.is_cpu else foreign.cupy_view
-        if x.dtype == torch.float64 or x.is_complex() or not n:
-            codec = "none"
-        if codec == "auto" and len(comm.layout.nodes) > 1:
-            if not self._choice:
-                prepare = partial(self._prepare_trial, comm, x)
-                xp, dtype = namespace(view(x)), view(x).dtype
-                self._choice = advice.fastest_format(comm, n, xp, dtype, prepare, overlaps)
-            codec = self._choice
+        def trial(hook: ShardedHook, chunk: Any, whole: Any) -> None:
+            hook._on_own_group(chunk, whole, comm, dist.ReduceOp.AVG)
 
-        if codec in ("none", "auto"):
-            comm.reduce_rounding("reduce_scatter", view(x), "mean")
+        self._reduce_scatter(output, x, comm, op, self._codec(x, comm, trial, overlaps))
+
+    def _compressed_through_twin(self, output: Any, x: Any, group: Any, op: Any) -> bool:
+        """Return False, with nothing done, if the group's own exact call is the right one."""
+        if self._compress == "none" or x.numel() < self._smallest:
+            return False
+        twin, stream = _twin_of(group, x.device)
+        trial = partial(ShardedHook.__call__, group=group, op=dist.ReduceOp.AVG)
+        with contextlib.nullcontext() if stream is None else stream.after(stream.mark()):
+            comm = twin.enter()
+            codec = self._codec(x, comm, trial, overlaps=False)
+            if codec != "none":
+                self._reduce_scatter(output, x, comm, op, codec)
+        if stream is not None:
+            stream.join()  # before PyTorch reads the output, or frees the input
+        return codec != "none"
+
+    def _codec(
+        self, x: torch.Tensor, comm: Communicator, trial: Callable[..., None], overlaps: bool
+    ) -> str:
+        """Return the codec of a call. "auto" times `trial(hook, chunk, whole)` for each, once."""
+        if x.dtype == torch.float64 or x.is_complex() or not x.numel():
+            return "none"
+        if self._compress != "auto":
+            return str(self._compress)
+        if len(comm.layout.nodes) == 1:
+            return "none"
+
+        def prepare(codec: str, n: int) -> Callable[[], None]:
+            n = round_up(n, comm.size)  # PyTorch's own call takes equal chunks
+            whole = torch.from_numpy(advice.synthetic_gradient(np.empty, n, np.float32)).to(x)
+            hook = ShardedHook(codec, smallest=0, seed=self._seed)
+            return partial(trial, hook, torch.empty_like(whole[comm.chunk(n)]), whole)
+
+        if not self._choice:
+            xp, dtype = namespace(_view(x)), _view(x).dtype
+            self._choice = advice.fastest_format(comm, x.numel(), xp, dtype, prepare, overlaps)
+        return self._choice
+
+    def _reduce_scatter(self, output: Any, x: Any, comm: Communicator, op: Any, codec: str) -> None:
+        n = x.numel()
+        if codec == "none":
+            comm.reduce_rounding("reduce_scatter", array(x), "mean")
         else:
             x = x.float() if x.is_cpu else x  # a GPU's kernels take 16 bits as they are
             reducer = self._reducers.get(n) or self._new_reducer(FOR_SHARDS[codec], n, comm.size)
             reducer.steps = self._calls
-            reducer.reduce(view(x), comm)
+            reducer.reduce(_view(x), comm)
             self._calls += 1
         factor = 1 if op == dist.ReduceOp.AVG else comm.size
         if op == dist.ReduceOp.PREMUL_SUM:
             factor *= op.__getstate__()[1]
-        torch.mul(x[comm.chunk(n)], factor, out=output_tensor)
-
-    def _prepare_trial(
-        self, comm: Communicator, like: torch.Tensor, codec: str, n: int
-    ) -> Callable[[], None]:
-        """Return the call of another hook with this codec, on n synthetic elements."""
-        x = torch.from_numpy(advice.synthetic_gradient(np.empty, n, np.float32)).to(like)
-        chunk = torch.empty_like(x[comm.chunk(n)])
-        hook = ShardedHook(codec, smallest=0, seed=self._seed)
-        return partial(hook._reduce_scatter, chunk, x, comm, dist.ReduceOp.AVG)
+        torch.mul(x[comm.chunk(n)], factor, out=output)
 
     def _new_reducer(self, codec: str, n: int, ranks: int) -> BucketReducer:
         compression = BucketCompression(

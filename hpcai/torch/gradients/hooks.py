@@ -73,7 +73,8 @@ def hook(
         sharded = [part for part in model.modules() if hasattr(part, "set_custom_reduce_scatter")]
         if sharded:
             sharded_hook = ShardedHook(compress or "none", smallest, seed)
-            fsdp.require_usable_groups(model)
+            if compress not in (None, "none"):
+                fsdp.require_usable_groups(model)
             for module in sharded:
                 module.set_custom_reduce_scatter(sharded_hook)
             return sharded_hook
