@@ -103,33 +103,31 @@ HPCAI_TILE std::uint8_t* in_array(const ArrayValues* arrays, const StagePiece& p
     return global(start) + piece.offset * itemsize(piece.type);
 }
 
-// work(the address as a pointer to that type). All lanes take the same branch.
-template <class Work>
-HPCAI_TILE void with_type(long type, std::uint8_t* address, Work work) {
-    if (type == F32)
-        work(reinterpret_cast<float*>(address));
-    else if (type == BF16)
-        work(reinterpret_cast<bf16*>(address));
-    else
-        work(reinterpret_cast<fp16*>(address));
+template <class T>
+HPCAI_TILE void read_as(float* values, const std::uint8_t* address, long count) {
+    const T* const x = reinterpret_cast<const T*>(address);
+    for (int j = 0; j < kPerLane; ++j)
+        values[j] = element_of(j) < count ? to_f32(x[element_of(j)]) : 0.0f;
 }
 
-// Elements from `count` on are zeros.
-HPCAI_TILE void read(float* values, std::uint8_t* address, long type, long count) {
-    with_type(type, address, [=](auto* x) {
-        for (int j = 0; j < kPerLane; ++j)
-            values[j] = element_of(j) < count ? to_f32(x[element_of(j)]) : 0.0f;
-    });
+// Elements from `count` on are zeros. All lanes take the same branch.
+HPCAI_TILE void read(float* values, const std::uint8_t* address, long type, long count) {
+    if (type == F32) read_as<float>(values, address, count);
+    if (type == BF16) read_as<bf16>(values, address, count);
+    if (type == F16) read_as<fp16>(values, address, count);
 }
 
 template <class T>
-HPCAI_TILE void write_as(T* x, const float* values, long count) {
+HPCAI_TILE void write_as(std::uint8_t* address, const float* values, long count) {
+    T* const x = reinterpret_cast<T*>(address);
     for (int j = 0; j < kPerLane; ++j)
         if (element_of(j) < count) x[element_of(j)] = from_f32<T>(values[j]);
 }
 
 HPCAI_TILE void write(std::uint8_t* address, long type, const float* values, long count) {
-    with_type(type, address, [=](auto* x) { write_as(x, values, count); });
+    if (type == F32) write_as<float>(address, values, count);
+    if (type == BF16) write_as<bf16>(address, values, count);
+    if (type == F16) write_as<fp16>(address, values, count);
 }
 
 // A factor of 0 also clears NaN: that rank has no samples.

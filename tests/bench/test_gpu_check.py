@@ -52,7 +52,7 @@ def test_the_kernel_table_launches_the_kernels_of_collectives():
             timed()
         xp.cuda.Device().synchronize()
         launched |= {call.name for call in calls if call.kind == "kernel"}
-    coding = {f"{way}_wire_{form}" for way in ("encode", "decode") for form in wire.FORMATS}
+    coding = {f"{way}_stage_{form}" for way in ("encode", "decode") for form in wire.FORMATS}
     assert launched >= {*coding, "fold_ranks_f32", "fold_pair_f32", "spread"}
 
 

@@ -55,7 +55,7 @@ def test_residuals_that_a_nan_would_destroy_are_still_guarded(compress):
         earlier.mean(gradient(comm, 0))
         reducer = GradientReducer(comm, compress, check_finite=False)
         reducer.load_state_dict(earlier.state_dict())
-        assert np.isnan(reducer.mean(gradient(comm, 1, np.nan))).sum() == 1
+        assert np.isnan(reducer.mean(gradient(comm, 1, np.nan))).any()
         np.testing.assert_array_equal(reducer.owed(), earlier.owed())
 
     on_nodes("ab", program)

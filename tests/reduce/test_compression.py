@@ -34,10 +34,10 @@ def test_one_wire_format_must_have_most_elements(codecs, sizes, scatters):
 def test_exempt_arrays_are_exact_and_the_others_rounded():
     def program(comm):
         reducer = new_reducer("none bf16 none", [16, 64, 16], is_sharded=True)
-        for is_finite, middle in [(False, 1025), (True, 1024)]:
+        for is_finite in (False, True):
             x = np.float32([1001, 1025, 1003]).repeat([16, 64, 16]) * (2 * comm.rank)
             reducer.reduce_and_record(x, comm, "auto", is_finite)
-            expected = [1001] * 16 + [middle] * 64 + [1003] * 16
+            expected = [1001] * 16 + [1024] * 64 + [1003] * 16
             assert x[comm.chunk(96)].tolist() == expected[comm.chunk(96)]
             assert reducer.cost.calls[-1].kind == "reduce_scatter"
 

@@ -12,11 +12,8 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
-from hpcai.comm.algorithms import compressed
-from hpcai.comm.algorithms.schedule import Code
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.levels import Levels, has_two_levels
-from hpcai.comm.gpu import schedules
 from hpcai.common.version import PACKAGE_DIR
 from hpcai.common.xp import namespace
 from hpcai.compress import cast, quantize
@@ -29,7 +26,6 @@ from hpcai.reduce.engine import gradient_means
 from hpcai.reduce.reducers import by_node, combine
 from hpcai.reduce.reducers.codec_table import WITHOUT_RESIDUAL, by_name
 from hpcai.reduce.reducers.combine import by_gather, by_scatter, error_feedback
-from hpcai.reduce.reducers.wire import flat_call
 from tests.support import device
 from tests.support.nodes import on_nodes
 from tests.support.ops.blocks import KINDS, values
@@ -322,23 +318,7 @@ def test_an_int8_bucket_takes_few_kernels_and_one_call(cupy, hosts):
         kinds = Counter(call.kind for call in calls)
         assert 2 <= kinds["kernel"] <= 18, calls
         assert len(collectives) == 1
-        assert 1 <= kinds["wait"] <= 20  # for the copies of its messages
-
-
-@pytest.mark.parametrize("per_node", [1, 4])
-@pytest.mark.parametrize("nodes, kernels", [(2, 2), (4, 3), (16, 4), (64, 5), (250, 8), (1000, 9)])
-def test_the_coding_kernels_of_an_int8_bucket_grow_with_log_n(nodes, per_node, kernels):
-    layout = NodeLayout.of_sizes([per_node] * nodes)
-    schedule = compressed.build(
-        layout, 0, flat_call("int8", (), BUCKET + 3), schedules.DEVICE_PACING
-    )
-    assert sum(isinstance(step, Code) for step in schedule.steps) <= kernels
-
-
-@pytest.mark.parametrize("pacing", [schedules.DEVICE_PACING, schedules.STAGED_PACING])
-def test_two_gpus_encode_and_decode_once_for_any_number_of_messages(pacing):
-    schedule = compressed.build(NodeLayout.of_sizes([2]), 0, flat_call("bf16", (), BUCKET), pacing)
-    assert sum(isinstance(step, Code) for step in schedule.steps) == 2
+        assert kinds["wait"] <= (20 if len(set(hosts)) > 1 else 0)  # for the copies of messages
 
 
 def python_calls(name, sizes, x):

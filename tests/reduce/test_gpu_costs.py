@@ -1,4 +1,4 @@
-"""Compression costs a GPU the residual of what it encodes, and over NCCL its host two meetings."""
+"""Compression costs a GPU the residual of what it encodes, and over NCCL its host few meetings."""
 
 import json
 import threading
@@ -10,9 +10,9 @@ import pytest
 import hpcai
 from bench.training.gpu_nodes import meetings_of
 from hpcai.comm.base.layout import NodeLayout
-from hpcai.comm.gpu import schedules
+from hpcai.comm.gpu import wire_plan
 from hpcai.comm.gpu.actions import array_buffers
-from hpcai.comm.gpu.nccl import Nccl
+from hpcai.comm.gpu.node import NodeGpus
 from hpcai.common.xp import to_host
 from hpcai.errors import RankMismatch
 from hpcai.reduce import BucketReducer, GradientArrays, GradientEngine, by_name
@@ -79,7 +79,7 @@ def test_the_gpus_of_a_node_allocate_one_residual_together(codec, nodes, bytes_o
     assert pool.used_bytes() == bytes_of_node * x.size
 
 
-def test_a_repeated_bucket_on_2_nodes_of_4_takes_two_meetings_and_a_byte(xp, monkeypatch):
+def test_a_repeated_bucket_on_2_nodes_of_4_takes_four_meetings_and_a_byte(xp, monkeypatch):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "4")
 
     def program(comm):
@@ -87,12 +87,11 @@ def test_a_repeated_bucket_on_2_nodes_of_4_takes_two_meetings_and_a_byte(xp, mon
         reducer = hpcai.GradientReducer(comm, "fp8")
         for mean in (reducer.mean, mean_of(comm, xp, "fp8")):
             mean(grads)
-            assert meetings_of(comm, partial(mean, grads)) == 2
+            assert meetings_of(comm, partial(mean, grads)) == 4  # two of them only on the node
         (bucket,) = reducer._engine._reducers()
         assert bucket.parts[0].residual.nbytes <= 1.1 * sum(LENGTHS)
 
-    with device.calls(dry=True), pytest.MonkeyPatch.context() as patch:
-        patch.setattr("hpcai.reduce.engine.gradient_means.can_compress", lambda *_: True)
+    with device.calls(dry=True):
         run_on_gpus(8, program)
 
 
@@ -103,9 +102,7 @@ def test_means_equal_those_of_cpus(xp, monkeypatch, codec, size, per_node, algor
     monkeypatch.setenv("HPCAI_ALGORITHM", algorithm)
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
     monkeypatch.setattr("hpcai.reduce.engine.gradient_means.MAX_PACKED_FOR_WIRE", 4000)
-    monkeypatch.setattr(
-        schedules, "NCCL_PACING", schedules.NCCL_PACING._replace(block_bytes=12_000)
-    )
+    monkeypatch.setattr(wire_plan, "MAX_STAGE_ELEMENTS", 3000)
 
     def program(comm, library):
         mean = mean_of(comm, library, codec, warmup_steps=1)
@@ -134,9 +131,9 @@ def test_residuals_move_between_devices_and_numbers_of_ranks(xp, codec):
         np.testing.assert_allclose(owed[0], left_out, atol=1e-2)
 
 
-def constant_mean(comm, x, form="fp8", **more):
+def constant_mean(comm, x, form="fp8"):
     x.set(np.full(x.size, comm.rank, "f4"))
-    comm.compressed_mean(flat_call(form, (), x.size), [x], None, **more)
+    comm.compressed_mean(flat_call(form, (), x.size), [x], None)
     np.testing.assert_allclose(x.get(), (comm.size - 1) / 2, rtol=1e-6)
 
 
@@ -145,7 +142,7 @@ def test_a_rank_that_departs_from_a_repeated_call_is_reported_or_served(xp):
         whole = comm.symmetric_empty(2100, "f4", xp)
         usual = partial(constant_mean, comm, whole[:2048])
         usual()
-        for other in (partial(usual, "int8"), partial(usual, uncoded=[whole[2048:]]), comm.barrier):
+        for other in (partial(usual, "int8"), comm.barrier):
             with pytest.raises(RankMismatch, match="rank 1"):
                 (other if comm.rank == 1 else usual)()
         for elsewhere in (whole[52:], xp.empty(2048, "f4"), whole[:2048]):
@@ -170,10 +167,10 @@ def test_a_host_may_publish_its_next_bucket_before_another_has_read_the_last(xp)
     run_on_gpus(2, program)
 
 
-@pytest.mark.parametrize("has_fence", [True, False])
-def test_gpus_wait_in_the_fence_for_a_late_neighbor(xp, monkeypatch, has_fence):
-    if not has_fence:
-        monkeypatch.setattr(Nccl, "add_fence", lambda *_: None)
+@pytest.mark.parametrize("has_barrier", [True, False])
+def test_gpus_wait_for_a_late_neighbor(xp, monkeypatch, has_barrier):
+    if not has_barrier:
+        monkeypatch.setattr(NodeGpus, "barrier", lambda *_: None)
     is_open = threading.Event()
 
     def program(comm):
@@ -189,17 +186,17 @@ def test_gpus_wait_in_the_fence_for_a_late_neighbor(xp, monkeypatch, has_fence):
         mean()
         comm.barrier()
         if comm.rank == 0:
-            xp.cuda.machine.drain() if has_fence else xp.cuda.Device().synchronize()
+            xp.cuda.machine.drain() if has_barrier else xp.cuda.Device().synchronize()
             is_open.set()
         is_right = np.allclose(x.get(), 1)
         comm.barrier()
         return is_right
 
-    assert all(run_on_gpus(4, program)) == has_fence
+    assert all(run_on_gpus(4, program)) == has_barrier
 
 
 @pytest.mark.parametrize("zero", [0, 1, 2])
-def test_the_trainer_takes_one_meeting_a_bucket_and_resumes_a_cpus_run(
+def test_the_trainer_takes_few_meetings_a_bucket_and_resumes_a_cpus_run(
     xp, monkeypatch, tmp_path, zero
 ):
     reduce = BucketReducer.reduce
@@ -223,5 +220,5 @@ def test_the_trainer_takes_one_meeting_a_bucket_and_resumes_a_cpus_run(
     losses = run_on_gpus(4, program, "both", ["cpu", "cuda", "cpu"])
     np.testing.assert_allclose(losses, expected, rtol=1e-5)
     meetings, residual_bytes = np.max(costs, axis=0)
-    assert meetings == 1
+    assert meetings == 1 + 3  # all ranks compare; the node meets before and after each kernel
     assert residual_bytes <= 2.1

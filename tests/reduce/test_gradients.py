@@ -404,16 +404,16 @@ def test_weighted_means_lose_nothing_under_compression():
     np.testing.assert_allclose(threads.run(3, program)[0], expected, atol=2e-5)
 
 
-@pytest.mark.parametrize("compress", ["int8", "powersgd:2"])
+@pytest.mark.parametrize("compress, spoiled", [("int8", 256), ("powersgd:2", 1)])
 @pytest.mark.parametrize("value", [np.nan, np.inf])
-def test_a_step_that_is_not_finite_shows_in_the_mean_and_leaves_the_state(compress, value):
+def test_a_step_that_is_not_finite_shows_in_the_mean_and_leaves_the_state(compress, spoiled, value):
     def program(comm, overflows):
         reducer = GradientReducer(comm, compress)
         reducer.mean(model(comm.rank, 0))
         if overflows:
             grads = model(comm.rank, 5)
             grads["w"][0, 0] = value if comm.rank == 1 else 0
-            assert np.count_nonzero(~np.isfinite(flat(reducer.mean(grads)))) == 1
+            assert np.count_nonzero(~np.isfinite(flat(reducer.mean(grads)))) == spoiled
         return flat(reducer.mean(model(comm.rank, 1)))
 
     assert np.array_equal(

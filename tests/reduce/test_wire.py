@@ -54,7 +54,7 @@ def test_nothing_is_lost_over_resumes_on_random_layouts(seed):
 @pytest.mark.each_value
 @pytest.mark.parametrize("hosts", ["aa", "abab"])
 @pytest.mark.parametrize("value", [np.nan, np.inf, 1e35])
-def test_a_bad_value_in_a_long_array_makes_the_step_exact(hosts, value):
+def test_a_bad_value_in_a_long_array_stays_in_its_block_and_changes_no_residual(hosts, value):
     def program(comm):
         reducer = GradientReducer(comm, "int4", bucket_bytes=1)
         reducer.mean(gradients(comm.rank))
@@ -62,7 +62,10 @@ def test_a_bad_value_in_a_long_array_makes_the_step_exact(hosts, value):
         arrays = gradients(comm.rank, 1)
         arrays[1][-1, -1] = value if comm.rank == 1 else 0
         expected = comm.allreduce(flat(arrays), "mean")
-        np.testing.assert_allclose(flat(reducer.mean(arrays)), expected, atol=1e-6, rtol=1e-6)
+        mean = reducer.mean(arrays)
+        assert not abs(mean[1][-1, -1]) < 1e34
+        is_close = abs(flat(mean) - np.nan_to_num(expected)) < 2
+        assert np.count_nonzero(~is_close) <= 256
         assert np.array_equal(flat(reducer.owed()), owed)
 
     on_nodes(hosts, program)

@@ -45,6 +45,44 @@ def test_ddp_on_the_simulated_gpu_compresses_through_its_own_group(ranks, per_no
     assert found["means"] == [[[10 * step + (ranks - 1) / 2]] * 2 for step in range(6)]
 
 
+def compression_on_gpus(ranks, per_node, *arguments):
+    variables = torch_cuda.environment(devices=ranks) | {"HPCAI_RANKS_PER_NODE": str(per_node)}
+    program = "-m", "tests.torch.programs.gpu_compression"
+    code, out, err = command.run(ranks, *arguments, program=program, limit=280, **variables)
+    assert code == 0, err
+    return json.loads(out)
+
+
+@device.only_standin
+@pytest.mark.parametrize("ranks, per_node", [(4, 2), (4, 4), (4, 1), (5, 1)])
+def test_the_hook_takes_few_kernels_and_python_calls_and_never_waits(ranks, per_node):
+    calls = compression_on_gpus(ranks, per_node, "ddp")
+    for cost in calls:  # each starts as many of its own buckets as it uploads tables
+        buckets = max(1, cost.get("to device", 0))
+        assert cost.get("kernel", 0) <= 12 * buckets, calls
+        assert cost["python"] <= 40 * buckets, calls
+        assert cost.keys() <= {"python", "kernel", "memset", "to device", "on device"}
+    assert sum(cost.get("to device", 0) for cost in calls) == len(calls)
+
+
+@device.only_standin
+@pytest.mark.parametrize(
+    "ranks, per_node, runs",
+    [
+        pytest.param(2, 1, ["plain", "fp8"], marks=pytest.mark.promise),
+        (4, 2, ["plain", "fp8", "fp8/bfloat16", "auto"]),
+        (3, 3, ["plain", "fp8"]),
+    ],
+)
+def test_fsdp2_over_nccl_sends_a_quarter_and_learns_as_well(ranks, per_node, runs):
+    found = compression_on_gpus(ranks, per_node, "fsdp", *runs)
+    plain = found.pop("plain")
+    assert plain["losses"][-1] < 0.2 * plain["losses"][0]
+    for name, run in found.items():
+        assert run["losses"] == pytest.approx(plain["losses"], rel=0.05), name
+        assert name == "auto" or 0 < run["sent"] <= 0.27 * plain["sent"], name
+
+
 def beside(tmp_path, scene, *options, **variables):
     program = "-m", "hpcai.torch", *options, PROGRAMS / "other_backend.py"
     variables["GLOO_SOCKET_IFNAME"] = "lo"

@@ -79,6 +79,14 @@ def fold_pair(out: Array, x: Array, op: str, reference: bool) -> None:
         launch.run(namespace(x))
 
 
+@takes(x="f32|f64 n")
+def ordered_integers(x: Array, reference: bool) -> None:
+    """Turn floats into the integers that NCCL compares, and back, which must change no value."""
+    if not reference:
+        for way in ("to", "from"):
+            collective_launches.order(way, address(x), x.nbytes, x.dtype, "max").run(namespace(x))
+
+
 @takes(wide="f32 3 n", half="f16|bf16 3 n")
 def span_copies(wide: Array, half: Array, reference: bool) -> None:
     """Copy, widen and narrow two rows each, as a schedule does."""

@@ -129,6 +129,7 @@ ON_GPUS = (
     KernelRow("decision", f"{FLAT} sums=positive limit=1e9|0.5 weighted=False|True|True"),
     KernelRow("mean_squared_error", "b=1|3 k=1|8201|260 scale=0.5"),
     KernelRow("fold_pair", FOLD, exact=True),
+    KernelRow("ordered_integers", FLAT, exact=True),
     KernelRow("copies", "n=1|37|130 k=5|70|33", exact=True),
     KernelRow("span_copies move_outside", "n=9|255|5001", exact=True),
 )

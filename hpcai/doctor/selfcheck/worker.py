@@ -8,6 +8,7 @@ An exception ends the process, since the CUDA context or the communicator may be
 from __future__ import annotations
 
 import argparse
+import contextlib
 import faulthandler
 import itertools
 import json
@@ -94,6 +95,14 @@ def announce_launches(broken_files: Iterable[str]) -> None:
     find = compiled.kernel
     loaded = set()
 
+    @contextlib.contextmanager
+    def blaming(file: str) -> Iterator[None]:
+        try:
+            yield
+        except Exception:
+            say(broken_file=file)
+            raise
+
     def kernel(xp: Any, number: int, file: str, name: str) -> Any:
         if file in broken_files:
             raise BrokenFile(file)
@@ -101,13 +110,16 @@ def announce_launches(broken_files: Iterable[str]) -> None:
         if file in loaded:
             return find(xp, number, file, name)
         xp.cuda.Device(number).synchronize()  # an earlier kernel's error is not this file's
-        try:
-            function = find(xp, number, file, name)  # CUDA loads it now at the latest
-        except Exception:
-            say(broken_file=file)
-            raise
-        loaded.add(file)
-        return function
+        with blaming(file):
+            function = find(xp, number, file, name)
+
+        def first_launch(*arguments: Any, **named: Any) -> None:
+            with blaming(file):
+                function(*arguments, **named)  # CUDA may load only now
+            loaded.add(file)
+
+        vars(first_launch)["ptr"] = function.ptr  # by which a prepared list launches it
+        return first_launch
 
     vars(compiled)["kernel"] = kernel
 

@@ -4,10 +4,9 @@ from collections import Counter
 
 import pytest
 
-from hpcai.comm.algorithms import compressed, node_messages, table
+from hpcai.comm.algorithms import table
 from hpcai.comm.algorithms.schedule import (
     Await,
-    Builder,
     Call,
     ChunkPieces,
     Code,
@@ -15,16 +14,14 @@ from hpcai.comm.algorithms.schedule import (
     Fold,
     OnNode,
     Pack,
-    Rail,
     Receive,
     Send,
     Slots,
     Span,
 )
-from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.executors import cost_model
-from hpcai.comm.gpu.plan import AwaitGpu, Copies, NcclGroup, plan
-from hpcai.comm.gpu.schedules import DEVICE_PACING, NCCL_PACING
+from hpcai.comm.gpu.plan import Copies, plan
+from hpcai.comm.gpu.schedules import DEVICE_PACING
 from tests.comm.algorithms.steps import lengths_of, steps_of
 
 FIRST, SECOND, THIRD = Span(0, 0, 24).cut(3, 1)
@@ -121,44 +118,3 @@ def test_the_waits_of_auto_grow_with_the_logarithm_of_the_nodes(nodes, kind):
     for rank in (0, shape.ranks - 3):
         built = table.build(shape.layout(), rank, call, algorithm, DEVICE_PACING, opens=False)
         assert names(built.steps).count("AwaitGpu") <= nodes.bit_length() + 3
-
-
-@pytest.mark.parametrize(
-    "sizes", [[1, 1], [5], [2, 3, 2], [8, 3], [16, 2], [4] * 6, [1] * 17, [1] * 35]
-)
-@pytest.mark.parametrize("kind", ["allreduce", "reduce_scatter"])
-@pytest.mark.parametrize(
-    "form, n", [("fp8", 5), ("int4", 3000), ("int4", 600_000), ("fp8", 600_000)]
-)
-@pytest.mark.parametrize("has_ipc", [True, False])
-def test_each_group_of_nccl_meets_its_partners_and_the_host_never_waits(
-    sizes, kind, form, n, has_ipc
-):
-    """A stream begins a group only when its last one has ended, and no message is buffered."""
-    layout = NodeLayout.of_sizes(sizes)
-    call = compressed.CompressedCall(form, (((0, n),),), kind)
-    pacing = NCCL_PACING._replace(block_bytes=1 << 20)
-    queues = []
-    for rank in range(layout.size):
-        built = compressed.build(layout, rank, call, pacing, False)
-        if not has_ipc:
-            node, local_rank = layout.locate(rank)
-            neighbors = Rail(layout.nodes[node], local_rank)
-            built = node_messages.replace_steps(built, neighbors, Builder(pacing))
-        actions = plan(built.steps, (), by_nccl=True)
-        assert not any(isinstance(action, Send | Receive | Await | AwaitGpu) for action in actions)
-        groups = [action.messages for action in actions if isinstance(action, NcclGroup)]
-        queues.append([[(type(m), m.peer, m.span.nbytes) for m in group] for group in groups])
-    while any(queues):
-        running = [queue[0] if queue else [] for queue in queues]
-        matched = {
-            (rank, peer, nbytes)
-            for rank, group in enumerate(running)
-            for way, peer, nbytes in group
-            if way is Send and (Receive, rank, nbytes) in running[peer]
-        }
-        assert matched, "deadlock"
-        for rank, peer, nbytes in matched:
-            running[rank].remove((Send, peer, nbytes))
-            running[peer].remove((Receive, rank, nbytes))
-        queues = [list(filter(None, queue)) for queue in queues]

@@ -110,9 +110,11 @@ def test_traffic_through_the_hosts_is_told_once(
     assert capfd.readouterr().err.count("start `hpcai doctor --tune`") == notices
 
 
-def test_compression_on_one_node_says_that_it_leaves_the_gpus(xp, capfd):
-    run_on_gpus(2, lambda comm: hpcai.GradientReducer(comm, "int8").mean(xp.ones(5000, "f4")))
-    assert capfd.readouterr().err.count("compressed gradients go through host memory") == 1
+@device.only_standin
+def test_compression_on_one_node_stays_on_the_gpus(xp):
+    with device.calls() as calls:
+        run_on_gpus(3, lambda comm: hpcai.GradientReducer(comm, "int8").mean(xp.ones(50_000, "f4")))
+    assert max(call.nbytes for call in calls if call.kind in ("to host", "to device")) < 1000
 
 
 def test_a_variable_gives_nccl_the_gpu_arrays_and_bf16_in_two_bytes(xp, monkeypatch, capfd):

@@ -31,6 +31,14 @@ LIMITS = {  # of kernels, copies and waits
     "pinned memory": {"4 KiB": [2, 9, 1], "64 MiB": [10, 36, 16], "mean": [74, 254, 124]},
 }
 
+FP8_LIMITS = {  # likewise
+    "node": [14, 4, 0],
+    "node without IPC": [13, 240, 130],
+    "NCCL": [15, 4, 0],
+    "CUDA-aware MPI": [12, 9, 5],
+    "pinned memory": [12, 80, 40],
+}
+
 WIDTH = 768
 BLOCK = [(WIDTH,)] * 6 + [(3 * WIDTH,), (4 * WIDTH,)] + [(n * WIDTH, WIDTH) for n in (3, 1, 4, 4)]
 GPT2 = [(50257, WIDTH), (1024, WIDTH), *BLOCK * 12, (WIDTH,), (WIDTH,)]
@@ -82,6 +90,7 @@ def print_costs(library):
         "alltoall": partial(comm.alltoall, x),
         "alltoall to out": partial(comm.alltoall, x, out),
         "mean": partial(hpcai.GradientReducer(comm).mean, gradients),
+        "fp8": partial(hpcai.GradientReducer(comm, "fp8").mean, gradients),
     }
     costs = comm.gather_object({name: cost_of(call) for name, call in calls.items()})
     if comm.rank == 0:
@@ -105,7 +114,7 @@ def test_a_warm_call_decides_nothing_again(route, library):
     assert code == 0, stderr
     for costs in json.loads(stdout):
         for name, (python_calls, *of_cuda, allocations) in costs.items():
-            assert python_calls <= (150 if name == "mean" else 10), (name, costs)
+            assert python_calls <= (150 if name in ("mean", "fp8") else 10), (name, costs)
             assert allocations == 0, name
-            limits = LIMITS[route].get(name, of_cuda)
+            limits = FP8_LIMITS[route] if name == "fp8" else LIMITS[route].get(name, of_cuda)
             assert all(map(int.__le__, of_cuda, limits)), (name, costs)

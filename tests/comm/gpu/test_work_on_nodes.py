@@ -86,6 +86,6 @@ def test_a_step_in_fp8_on_16_gpus(way):
     kernels, copies, _, waits = map(int, step[:4])
     assert kernels + copies <= 290
     assert waits <= (1 if way == "NCCL" else 13)
-    assert int(mean[3]) == (1 if way == "NCCL" else 3)  # waits: the check, and each round
-    assert int(mean[4]) <= 500
-    assert int(mean[5]) <= (2 if way == "NCCL" else 6)
+    assert int(mean[3]) == (0 if way == "NCCL" else 5)  # waits: the verdict, and each round
+    assert int(mean[4]) <= 150
+    assert int(mean[5]) <= (5 if way == "NCCL" else 9)
