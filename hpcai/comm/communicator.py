@@ -52,6 +52,7 @@ from hpcai.ops import foreign
 if TYPE_CHECKING:
     from hpcai.comm.algorithms.compressed import CompressedCall
     from hpcai.comm.executors.runner import Runner
+    from hpcai.comm.gpu.wire_tables import WireMean
 
 T = TypeVar("T")
 
@@ -689,6 +690,15 @@ class Communicator:
         coded_before_s = executor.coding_s
         self.dispatch.run_compressed(record, call, (residual, *runs), key)
         return executor.coding_s - coded_before_s
+
+    @exclusive
+    def compressed_mean_on_gpu(
+        self, mean: WireMean, arrays: list[Any], key: int, factor: float
+    ) -> None:
+        """Internal: as `compressed_mean`, for several buckets; see `wire_mean` in gpu/doors.py."""
+        from hpcai.comm.gpu.doors import wire_mean
+
+        wire_mean(self, mean, arrays, key, factor)
 
     def reduce_scatter(
         self, x: Any, op: Any = "sum", *, out: Any = None, algorithm: str = "auto"

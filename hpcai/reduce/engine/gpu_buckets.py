@@ -11,9 +11,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm.algorithms.compressed import CompressedCall
-from hpcai.comm.checking.checks import COMPRESSED
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.gpu import doors
 from hpcai.comm.gpu.wire_tables import TYPES, WireArray, WireMean
 from hpcai.common.xp import Array
 from hpcai.reduce.buckets.bucket import BucketReducer
@@ -95,19 +93,18 @@ class GpuBuckets:
         first = self._reducers[0]
         is_weighted = factor is not None
         key = wire.random_key(first.seed, first.steps, comm.rank)
-        call = COMPRESSED, doors.wire_mean, comm
         numbers = key, 1.0 if factor is None else factor
         if first.steps < first.warmup:
             for indices, means in self._warmup:
                 members = [plain[index] for index in indices]
-                comm.dispatch.guarded(*call, means[is_weighted], members, *numbers)
+                comm.compressed_mean_on_gpu(means[is_weighted], members, *numbers)
         else:
             mean = self.means[is_weighted]
             if first.steps == first.warmup and comm.rank == 0:
                 for bucket in mean.calls:
                     wire.warn_of_padding(comm.layout, bucket)
             residuals = self._residuals if is_finite else [None] * len(self._residuals)
-            comm.dispatch.guarded(*call, mean, [*plain, *residuals], *numbers)
+            comm.compressed_mean_on_gpu(mean, [*plain, *residuals], *numbers)
         for reducer in self._reducers:
             reducer.steps += 1
         if plain is not arrays:
