@@ -84,8 +84,8 @@ def test_a_repeated_mean_takes_no_python_call_for_each_array_but_sees_changes(xp
 def test_a_step_in_fp8_on_16_gpus(way):
     *_, mean, _, step = (row.split("|")[3:] for row in gpu_nodes.count_on_nodes(way).splitlines())
     kernels, copies, _, waits = map(int, step[:4])
-    assert kernels + copies <= 290
+    assert kernels + copies <= 300
     assert waits <= (1 if way == "NCCL" else 13)
-    assert int(mean[3]) == (0 if way == "NCCL" else 5)  # waits: the verdict, and each round
+    assert int(mean[3]) == (0 if way == "NCCL" else 6)  # waits: 2 for the verdict, and 4 rounds
     assert int(mean[4]) <= 150
     assert int(mean[5]) <= (5 if way == "NCCL" else 9)

@@ -51,7 +51,7 @@ def cost_of_buckets():
             is_own = frame.f_code.co_filename.startswith(PACKAGE_DIR)
             cost["python"] += event == "call" and is_own and frame.f_code.co_name != "progress"
 
-        with device.calls(dry=True) as calls:
+        with device.calls() as calls:
             sys.setprofile(note)
             future = reduce(hook, bucket)
             sys.setprofile(None)
@@ -59,10 +59,12 @@ def cost_of_buckets():
         costs.append(cost)
         return future
 
-    for _ in range(3):
+    with device.calls(dry=True):
+        for _ in range(3):
+            model().backward()
+        Hook.reduce = counted
         model().backward()
-    Hook.reduce = counted
-    model().backward()
+        torch.cuda.synchronize()
     return costs
 
 
