@@ -13,7 +13,7 @@ from hpcai import ops
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.gpu import wire_tables
-from hpcai.comm.gpu.wire_plan import Coding, Source, Term
+from hpcai.comm.gpu.wire_plan import Coding, TermRecords, ValueSource
 from hpcai.comm.gpu.wire_tables import OWN_RANK
 from hpcai.common.xp import bfloat16
 from hpcai.compress import random_k
@@ -128,7 +128,9 @@ def _coding(direction: str, form: str, terms: int, xp: Any, n: int) -> Call:
     arrays = xp.asarray(np.array([[x.data.ptr, 0, 0], [residual.data.ptr, 0, 0]], np.uint64))
 
     def code(direction: str, terms: int, out: Any) -> Call:
-        step = Coding(0, range(count), [Source(OWN_RANK)], [Term(OWN_RANK, 0, 0, count)] * terms)
+        step = Coding(
+            0, range(count), [ValueSource(OWN_RANK)], [TermRecords(OWN_RANK, 0, 0, count)] * terms
+        )
         operands = xp.asarray(step.operands())
         places = table.data.ptr, 0, count, operands.data.ptr, arrays.data.ptr, 0, received.data.ptr
         factor, key, divisor = np.float32(1).view(np.uint32), np.uint32(0), 1

@@ -16,7 +16,15 @@ from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.executors import cost_model
 from hpcai.comm.gpu import wire_plan, wire_tables
 from hpcai.comm.gpu.actions import ALIGNMENT
-from hpcai.comm.gpu.wire_plan import Coding, NodeBarrier, Ready, Round, StageIn, SumExact, WirePlan
+from hpcai.comm.gpu.wire_plan import (
+    Coding,
+    MessageRound,
+    NodeBarrier,
+    Ready,
+    StageIn,
+    SumExact,
+    WirePlan,
+)
 from hpcai.common.arena import BUCKET_BYTES
 from hpcai.ops import wire
 from hpcai.ops.blocks import BLOCK
@@ -100,7 +108,7 @@ class _Clocks:
                 case Ready(stage):
                     self._add_events(1)
                     self._ready[stage] = self.stream
-                case Round():
+                case MessageRound():
                     self._add_round(step)
 
     def _queue(self, host_s: float, stream_s: float = 0) -> None:
@@ -129,7 +137,7 @@ class _Clocks:
         # NVLink and the memory work at the same time.
         self._add_kernel(more_s=max(nbytes * MEMORY_BYTE_S, remote * cost_model.NVLINK_BYTE_S))
 
-    def _add_round(self, step: Round) -> None:
+    def _add_round(self, step: MessageRound) -> None:
         transfer_s = sum(one.sent.nbytes for one in step.transfers) * self._rail_byte_s
         ready = self._ready[step.stage]
         if not self._by_nccl:

@@ -7,7 +7,7 @@ import hpcai
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.gpu import wire_plan, wire_tables, workspace
 from hpcai.comm.gpu.actions import STREAM, ActionList
-from hpcai.comm.gpu.schedules import GpuMessages
+from hpcai.comm.gpu.schedules import MessageActions
 from hpcai.common.xp import bfloat16, to_host
 from hpcai.errors import RankMismatch
 from hpcai.ops.wire import BITS
@@ -213,6 +213,11 @@ def test_a_flat_bucket_has_the_bits_of_cpus(xp, monkeypatch, memory, size, per_n
     assert run_on_gpus(size, program, xp) == run_on_gpus(size, program, np)
 
 
+def test_a_part_may_have_only_empty_arrays(xp):
+    means = run_on_gpus(2, lambda comm: hpcai.GradientReducer(comm, "fp8").mean(xp.zeros(0, "f4")))
+    assert [mean.shape for mean in means] == [(0,), (0,)]
+
+
 def test_ranks_that_differ_in_check_finite_are_told(xp):
     def program(comm):
         with pytest.raises(RankMismatch, match="check_finite=False"):
@@ -245,7 +250,7 @@ def test_a_missing_wait_shows(xp, monkeypatch, wait):
     elif wait == "for the round":
         drop_waits(monkeypatch, lambda *place: place[2] == STREAM and is_own(*place[:2]))
     elif wait == "of the host":
-        monkeypatch.setattr(GpuMessages, "await_mark", lambda *_: None)
+        monkeypatch.setattr(MessageActions, "await_mark", lambda *_: None)
     else:
         monkeypatch.setattr(wire_plan._Planner, "_barrier", lambda _: None)
     with pytest.raises(AssertionError):

@@ -180,7 +180,7 @@ class CompressedCall:
         return moved
 
 
-class Stage(NamedTuple):
+class RailStage(NamedTuple):
     """One rank's part of a stage.
 
     Attributes:
@@ -310,24 +310,24 @@ def _blocks(pieces: Array) -> Array:
     return blocks
 
 
-def stages(place: Place, call: CompressedCall) -> Iterator[Stage]:
+def stages(place: Place, call: CompressedCall) -> Iterator[RailStage]:
     """Yield a rank's part of each stage."""
     if call.kind == "allreduce":
         return _allreduce_stages(place, call)
     return _reduce_scatter_stages(place, call)
 
 
-def _allreduce_stages(place: Place, call: CompressedCall) -> Iterator[Stage]:
+def _allreduce_stages(place: Place, call: CompressedCall) -> Iterator[RailStage]:
     nodes = len(place.layout.nodes)
     for spans in _cut_stages(place, call):
         blocks = _blocks(call.pieces(_share(place, spans)))
         # With fewer blocks than nodes, the rails take turns, so that no node owns many. A rank on
         # no rail has no blocks, so any number serves it.
         owners = np.arange(len(blocks)) * nodes // len(blocks) + (place.rail_index or 0)
-        yield Stage(spans, blocks, owners % nodes)
+        yield RailStage(spans, blocks, owners % nodes)
 
 
-def _reduce_scatter_stages(place: Place, call: CompressedCall) -> Iterator[Stage]:
+def _reduce_scatter_stages(place: Place, call: CompressedCall) -> Iterator[RailStage]:
     (length,) = call.lengths
     nodes = place.layout.nodes
     by_node = [
@@ -339,10 +339,10 @@ def _reduce_scatter_stages(place: Place, call: CompressedCall) -> Iterator[Stage
         # A stage has a part for every node, so that all nodes have work in each stage.
         tables = [blocks[split(len(blocks), count, index)] for blocks in by_node]
         owners = np.repeat(range(len(nodes)), list(map(len, tables)))
-        yield Stage((), np.concatenate(tables), owners)
+        yield RailStage((), np.concatenate(tables), owners)
 
 
-def _in_segments(place: Place, whole_stages: Iterable[Stage]) -> Iterator[Stage]:
+def _in_segments(place: Place, whole_stages: Iterable[RailStage]) -> Iterator[RailStage]:
     """Cut the stages of two ranks further, which changes no bit; see SEGMENT_BLOCKS."""
     for stage in whole_stages:
         if place.layout.size > 2:  # a node's work needs the stage's spans
@@ -350,7 +350,7 @@ def _in_segments(place: Place, whole_stages: Iterable[Stage]) -> Iterator[Stage]
             continue
         count = ceil_div(len(stage.blocks), SEGMENT_BLOCKS)
         for segment in (split(len(stage.blocks), count, index) for index in range(count)):
-            yield Stage((), stage.blocks[segment], stage.owners[segment])
+            yield RailStage((), stage.blocks[segment], stage.owners[segment])
 
 
 def delivering_rank(place: Place) -> int:
@@ -399,7 +399,7 @@ def _reduce_scatter(builder: Builder, place: Place, call: CompressedCall) -> Non
 
 
 def _pipeline(
-    builder: Builder, place: Place, call: CompressedCall, stages: Iterable[Stage]
+    builder: Builder, place: Place, call: CompressedCall, stages: Iterable[RailStage]
 ) -> None:
     """Add the stages, which take turns: one is summed or coded while another's messages travel."""
     rail = place.rail
@@ -408,7 +408,7 @@ def _pipeline(
     depth = 3 if place.layout.size == 2 else 2
     is_exchange = exchanges(len(place.layout.nodes), call.kind)
 
-    def turns(index: int, stage: Stage) -> Iterator[bool]:
+    def turns(index: int, stage: RailStage) -> Iterator[bool]:
         # Yields True at each pause, so that `next(current, False)` tells a pause from the end.
         # A rank that is alone on its node has nothing to sum or spread there.
         on_node = stage.spans if place.local_size > 1 else ()
@@ -482,7 +482,7 @@ class _Records:
         builder: Builder,
         rail: Rail,
         call: CompressedCall,
-        stage: Stage,
+        stage: RailStage,
         ranks: int,
         slot: int,
     ):

@@ -64,7 +64,7 @@ def add(actions: ActionList, links: GpuLinks, routine: Routine, arrays: Sequence
     steps = plan.plan(routine.schedule.steps, links.staged)
     with actions.scratch(routine.schedule.scratch_bytes) as scratch:
         buffers = arrays[ARRAY], scratch, *arrays[1:]
-        messages = GpuMessages(actions, links, buffers)
+        messages = MessageActions(actions, links, buffers)
         for step in steps:
             match step:
                 case Fold() | Copy() | Copies():
@@ -120,7 +120,7 @@ class StreamMark(NamedTuple):
     uploads: int
 
 
-class GpuMessages:
+class MessageActions:
     """Appends the messages of one schedule, with their events and their places in pinned memory.
 
     Uploads are queued on the call's stream. Downloads have a stream of their own, so that both

@@ -27,7 +27,7 @@ from hpcai.comm.algorithms.schedule import SCRATCH, Span
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.gpu import wire_tables
 from hpcai.comm.gpu.actions import ALIGNMENT, ALLOCATION_ALIGNMENT
-from hpcai.comm.gpu.wire_tables import NONE, OWN_RANK, Share, Stage, WireMean
+from hpcai.comm.gpu.wire_tables import NONE, OWN_RANK, GpuStage, RailShare, WireMean
 from hpcai.common.integers import ceil_div, round_up
 from hpcai.common.xp import Array
 from hpcai.ops import wire
@@ -64,7 +64,7 @@ class SumExact(NamedTuple):
     nbytes: int
 
 
-class Source(NamedTuple):
+class ValueSource(NamedTuple):
     """A rank's values: in its array, or staged in the memory of `rank`, `offset` bytes further."""
 
     rank: int
@@ -72,7 +72,7 @@ class Source(NamedTuple):
     offset: int = 0
 
 
-class Term(NamedTuple):
+class TermRecords(NamedTuple):
     """The records from `first` to `stop` of a stage, at an offset in the memory of `rank`."""
 
     rank: int
@@ -86,8 +86,8 @@ class Coding(NamedTuple):
 
     stage: int
     records: range
-    sources: Sequence[Source]
-    terms: Sequence[Term]
+    sources: Sequence[ValueSource]
+    terms: Sequence[TermRecords]
     out: int | None = None
 
     def operands(self) -> Array:
@@ -106,7 +106,7 @@ class Ready(NamedTuple):
     stage: int
 
 
-class Transfer(NamedTuple):
+class MessagePair(NamedTuple):
     """A message to one rank, and one from another. Either may be empty."""
 
     target: int
@@ -115,21 +115,21 @@ class Transfer(NamedTuple):
     received: Span
 
 
-class Round(NamedTuple):
+class MessageRound(NamedTuple):
     """Move messages beside the work since the stage's `Ready`. Later work follows them."""
 
     stage: int
-    transfers: Sequence[Transfer]
+    transfers: Sequence[MessagePair]
 
 
-WireStep = StageIn | SumExact | Coding | NodeBarrier | Ready | Round
+WireStep = StageIn | SumExact | Coding | NodeBarrier | Ready | MessageRound
 
 
 class WirePlan(NamedTuple):
     """A rank's steps. nbytes: of the call's memory; equal on a node whose ranks share it."""
 
     steps: list[WireStep]
-    stages: list[Stage]
+    stages: list[GpuStage]
     nbytes: int
 
 
@@ -147,7 +147,7 @@ def build(
     return WirePlan(planner.steps, planner.stages, planner.nbytes)
 
 
-class _Slot(NamedTuple):
+class _StageMemory(NamedTuple):
     """The offsets of a stage's memory.
 
     Attributes:
@@ -163,9 +163,9 @@ class _Slot(NamedTuple):
     copies: int
 
 
-_NO_SHARE = Share(range(0), np.zeros(0, np.int64), slice(0), range(0))
+_NO_SHARE = RailShare(range(0), np.zeros(0, np.int64), slice(0), range(0))
 
-_Lap = Generator[list[Transfer], None, list[Term]]
+_Lap = Generator[list[MessagePair], None, list[TermRecords]]
 
 
 class _Planner:
@@ -206,16 +206,16 @@ class _Planner:
 
     # Memory.
 
-    def _allocate(self, stages: Sequence[Stage]) -> _Slot:
+    def _allocate(self, stages: Sequence[GpuStage]) -> _StageMemory:
         """Return memory that suits each of these stages, on each rank of the node."""
         sizes = np.array([self._sizes(stage) for stage in stages], np.int64)
-        sizes = sizes.reshape(-1, len(_Slot._fields)).max(axis=0, initial=0)
+        sizes = sizes.reshape(-1, len(_StageMemory._fields)).max(axis=0, initial=0)
         ends = self.nbytes + np.cumsum([round_up(size, ALLOCATION_ALIGNMENT) for size in sizes])
-        slot = _Slot(self.nbytes, *ends[:-1].tolist())
+        slot = _StageMemory(self.nbytes, *ends[:-1].tolist())
         self.nbytes = int(ends[-1])
         return slot
 
-    def _sizes(self, stage: Stage) -> _Slot:
+    def _sizes(self, stage: GpuStage) -> _StageMemory:
         """Return the most bytes that a rank of the node needs for each part of a slot."""
         shares = [stage.shares.get(local, _NO_SHARE) for local in range(self._place.local_size)]
         values = [len(share.staged) for share in shares]
@@ -225,9 +225,11 @@ class _Planner:
         if not self._shares_memory:
             decoded = (1 + self._exchanges) * round_up(max(records), ALIGNMENT)
             copies = (len(shares) - 1) * max(*values, decoded)
-        return _Slot(self._is_staged * (sum(values) - min(values)), max(records), terms, copies)
+        return _StageMemory(
+            self._is_staged * (sum(values) - min(values)), max(records), terms, copies
+        )
 
-    def _term_bytes(self, share: Share) -> int:
+    def _term_bytes(self, share: RailShare) -> int:
         if self._exchanges or not share.records:
             return len(share.records) * self._record_bytes
         rounds = compressed.round_peers(_bounds(share.counts), self._mean.form)
@@ -251,7 +253,7 @@ class _Planner:
             self._barrier()
 
         waiting = deque(range(len(self.stages)))
-        active = deque[tuple[int, Iterator[list[Transfer]], list[Transfer]]]()
+        active = deque[tuple[int, Iterator[list[MessagePair]], list[MessagePair]]]()
         while waiting or active:
             if waiting and len(active) < DEPTH:
                 index = waiting.popleft()
@@ -259,14 +261,14 @@ class _Planner:
             else:
                 index, work, messages = active.popleft()
                 if messages:
-                    self.steps.append(Round(index, messages))
+                    self.steps.append(MessageRound(index, messages))
             if (transfers := next(work, None)) is not None:
                 if transfers := _without_empty(transfers):
                     self.steps.append(Ready(index))
                 active.append((index, work, transfers))
         self._barrier()  # later calls reuse the memory that other ranks are reading
 
-    def _work_on(self, index: int) -> Iterator[list[Transfer]]:
+    def _work_on(self, index: int) -> Iterator[list[MessagePair]]:
         """Add the steps of a stage, and yield its rounds. All ranks yield equally often."""
         sources = self._sources(index)
         lap = self._exchange if self._exchanges else self._rounds
@@ -296,35 +298,35 @@ class _Planner:
 
     # Along the rail.
 
-    def _share(self, index: int) -> Share:
+    def _share(self, index: int) -> RailShare:
         return self.stages[index].shares.get(self._place.local_rank, _NO_SHARE)
 
     def _peer(self, distance: int) -> int:
         return self._rail[(self._place.node + distance) % self._nodes]
 
     def _encode(
-        self, index: int, records: range, sources: list[Source], terms: Sequence[Term]
+        self, index: int, records: range, sources: list[ValueSource], terms: Sequence[TermRecords]
     ) -> None:
         """Add the encoding of some records, which count from the first of this rank's share."""
         out = self._records_at(self._slots[index % SLOTS].records, records).start
         if of_stage := self._share(index).records[records.start : records.stop]:
             self.steps.append(Coding(index, of_stage, sources, tuple(terms), out))
 
-    def _exchange(self, index: int, sources: list[Source]) -> _Lap:
+    def _exchange(self, index: int, sources: list[ValueSource]) -> _Lap:
         """Swap all records with the other node. Return the terms of the mean."""
         slot = self._slots[index % SLOTS]
         records = self._share(index).records
         everything = range(len(records))
         self._encode(index, everything, sources, ())
         other = self._peer(1)
-        own = Term(OWN_RANK, slot.records, records.start, records.stop)
+        own = TermRecords(OWN_RANK, slot.records, records.start, records.stop)
         if self._reads_rail:
             return [own, own._replace(rank=other)]
         sent, received = (self._records_at(at, everything) for at in (slot.records, slot.terms))
-        yield [Transfer(other, sent, other, received)]
+        yield [MessagePair(other, sent, other, received)]
         return [own, own._replace(offset=slot.terms)]
 
-    def _rounds(self, index: int, sources: list[Source]) -> _Lap:
+    def _rounds(self, index: int, sources: list[ValueSource]) -> _Lap:
         """Reduce-scatter the records and, in an all-reduce, gather them. Return as `_exchange`."""
         slot = self._slots[index % SLOTS]
         share = self._share(index)
@@ -332,7 +334,7 @@ class _Planner:
         bounds = _bounds(counts)
         rounds = compressed.round_peers(bounds, self._mean.form)
         first = share.records.start
-        terms: list[Term] = []
+        terms: list[TermRecords] = []
         inbox = slot.terms
         for peers in rounds:
             self._encode(index, range(peers[0].far.start, peers[-1].far.stop), sources, terms)
@@ -343,12 +345,12 @@ class _Planner:
                     # The sender's records begin with those of the owners before this rank.
                     there = range(int(counts[-distance:].sum()), bounds[-1])
                     offset = self._records_at(slot.records, there).start
-                    terms.append(Term(sender, offset, first, first + len(near)))
+                    terms.append(TermRecords(sender, offset, first, first + len(near)))
                     continue
                 sent = self._records_at(slot.records, far)
                 received = self._records_at(inbox, near)
-                transfers.append(Transfer(self._peer(distance), sent, sender, received))
-                terms.append(Term(OWN_RANK, inbox, first, first + len(near)))
+                transfers.append(MessagePair(self._peer(distance), sent, sender, received))
+                terms.append(TermRecords(OWN_RANK, inbox, first, first + len(near)))
                 inbox = round_up(received.stop, ALIGNMENT)
             if self._reads_rail:
                 self._barrier()
@@ -360,10 +362,10 @@ class _Planner:
         if self._reads_rail:  # each owner's records begin with its complete sums
             ranks = OWN_RANK, *map(self._peer, range(1, self._nodes))
             owned = zip(ranks, bounds, bounds[1:], strict=False)
-            return [Term(rank, slot.records, start, stop) for rank, start, stop in owned]
+            return [TermRecords(rank, slot.records, start, stop) for rank, start, stop in owned]
         for peers in reversed(rounds if self._mean.kind == "allreduce" else []):
             yield [
-                Transfer(
+                MessagePair(
                     self._peer(-distance),
                     self._records_at(slot.records, near),
                     self._peer(distance),
@@ -371,7 +373,7 @@ class _Planner:
                 )
                 for distance, far, near in peers
             ]
-        return [Term(OWN_RANK, slot.records, first, share.records.stop)]
+        return [TermRecords(OWN_RANK, slot.records, first, share.records.stop)]
 
     # On the node.
 
@@ -398,31 +400,31 @@ class _Planner:
         if len(pieces := np.concatenate(tables)):
             self.steps.append(StageIn(pieces, searches))
 
-    def _sources(self, index: int) -> list[Source]:
+    def _sources(self, index: int) -> list[ValueSource]:
         """Return where this rank finds each local rank's values of its share."""
         own = self._place.local_rank
-        sources = [Source(OWN_RANK)] * self._place.local_size
+        sources = [ValueSource(OWN_RANK)] * self._place.local_size
         shares = self.stages[index].shares
         staged = self._share(index).staged
         inbox = self._slots[index % SLOTS].copies
         transfers = []
         for target, source in self._neighbor_pairs():
             if self._reads_arrays:
-                sources[source] = Source(source)
+                sources[source] = ValueSource(source)
             elif self._shares_memory:
-                sources[source] = Source(source, True, self._staged_offset(index, source, own))
+                sources[source] = ValueSource(source, True, self._staged_offset(index, source, own))
             else:
                 theirs = shares.get(target, _NO_SHARE).staged
                 start = self._staged_offset(index, own, target) + theirs.start
                 sent = Span(SCRATCH, start, start + len(theirs))
                 received = Span(SCRATCH, inbox, inbox + len(staged))
-                transfers.append(Transfer(target, sent, source, received))
-                sources[source] = Source(OWN_RANK, True, inbox - staged.start)
+                transfers.append(MessagePair(target, sent, source, received))
+                sources[source] = ValueSource(OWN_RANK, True, inbox - staged.start)
                 inbox = received.stop
         self._move_on_node(index, transfers)
         return sources
 
-    def _terms_of_node(self, index: int) -> list[Term]:
+    def _terms_of_node(self, index: int) -> list[TermRecords]:
         """Return the terms of the mean for the shares of all rails."""
         slot = self._slots[index % SLOTS]
         shares = self.stages[index].shares
@@ -431,16 +433,16 @@ class _Planner:
         transfers = []
         inbox = slot.copies
         for offset in (slot.records, slot.terms) if self._exchanges else (slot.records,):
-            terms.append(Term(OWN_RANK, offset, own.start, own.stop))
+            terms.append(TermRecords(OWN_RANK, offset, own.start, own.stop))
             for target, source in self._neighbor_pairs():
                 theirs = shares.get(source, _NO_SHARE).records
                 if self._shares_memory:
-                    terms.append(Term(source, offset, theirs.start, theirs.stop))
+                    terms.append(TermRecords(source, offset, theirs.start, theirs.stop))
                     continue
                 sent = self._records_at(offset, range(len(own)))
                 received = self._records_at(inbox, range(len(theirs)))
-                transfers.append(Transfer(target, sent, source, received))
-                terms.append(Term(OWN_RANK, inbox, theirs.start, theirs.stop))
+                transfers.append(MessagePair(target, sent, source, received))
+                terms.append(TermRecords(OWN_RANK, inbox, theirs.start, theirs.stop))
                 inbox = round_up(received.stop, ALIGNMENT)
         self._move_on_node(index, transfers)
         return terms
@@ -450,18 +452,18 @@ class _Planner:
         own, size = self._place.local_rank, self._place.local_size
         return [((own + distance) % size, (own - distance) % size) for distance in range(1, size)]
 
-    def _move_on_node(self, index: int, between_local_ranks: list[Transfer]) -> None:
+    def _move_on_node(self, index: int, between_local_ranks: list[MessagePair]) -> None:
         """Add a round that stands in for shared memory.
 
         It does not take a turn, since other nodes may have no such round.
         """
         ranks = self._neighbors
         transfers = [
-            Transfer(ranks[target], sent, ranks[source], received)
+            MessagePair(ranks[target], sent, ranks[source], received)
             for target, sent, source, received in _without_empty(between_local_ranks)
         ]
         if transfers:
-            self.steps += Ready(index), Round(index, transfers)
+            self.steps += Ready(index), MessageRound(index, transfers)
 
 
 def _bounds(counts: Array) -> list[int]:
@@ -469,5 +471,5 @@ def _bounds(counts: Array) -> list[int]:
     return [0, *counts.cumsum().tolist()]
 
 
-def _without_empty(transfers: list[Transfer]) -> list[Transfer]:
+def _without_empty(transfers: list[MessagePair]) -> list[MessagePair]:
     return [one for one in transfers if one.sent.nbytes or one.received.nbytes]

@@ -15,12 +15,12 @@ from hpcai.comm.gpu import plan, routes, wire_plan, wire_tables
 from hpcai.comm.gpu.actions import FACTOR, RANDOM_KEY, STREAM, ActionList, Buffer
 from hpcai.comm.gpu.device import Device
 from hpcai.comm.gpu.nccl import NcclMessage
-from hpcai.comm.gpu.schedules import GpuMessages, StreamMark
+from hpcai.comm.gpu.schedules import MessageActions, StreamMark
 from hpcai.comm.gpu.wire_plan import (
     Coding,
+    MessageRound,
     NodeBarrier,
     Ready,
-    Round,
     StageIn,
     SumExact,
     WirePlan,
@@ -100,7 +100,7 @@ def _add_steps(
                 device.node.barrier(actions, (peers.ready, peers.finished)[next(barriers) % 2])
             case Ready(stage):
                 rounds.add_ready(stage)
-            case Round():
+            case MessageRound():
                 rounds.add(step)
 
 
@@ -120,8 +120,8 @@ class _NcclRounds:
             self._events[stage] = self._actions.event()
         self._actions.record(self._events[stage])
 
-    def add(self, step: Round) -> None:
-        """Append a `Round`."""
+    def add(self, step: MessageRound) -> None:
+        """Append a `MessageRound`."""
         actions = self._actions
         event = self._events[step.stage]
         messages = [
@@ -141,15 +141,15 @@ class _HostRounds:
 
     def __init__(self, device: Device, actions: ActionList, memory: Buffer):
         self._links = device.links()
-        self._messages = GpuMessages(actions, self._links, (memory, memory))
+        self._messages = MessageActions(actions, self._links, (memory, memory))
         self._marks: dict[int, StreamMark] = {}
 
     def add_ready(self, stage: int) -> None:
         """Append a `Ready`."""
         self._marks[stage] = self._messages.mark()
 
-    def add(self, step: Round) -> None:
-        """Append a `Round`."""
+    def add(self, step: MessageRound) -> None:
+        """Append a `MessageRound`."""
         builder = Builder(self._links.pacing)
         for target, sent, source, received in step.transfers:
             segments = builder.copies(sent), builder.copies(received)

@@ -116,7 +116,7 @@ def mean_of_runs(call: CompressedCall, dtype: np.dtype) -> WireMean:
     return WireMean((call,), tuple(arrays))
 
 
-class Share(NamedTuple):
+class RailShare(NamedTuple):
     """What one rail of the node encodes of a stage.
 
     Attributes:
@@ -132,7 +132,7 @@ class Share(NamedTuple):
     staged: range
 
 
-class Stage(NamedTuple):
+class GpuStage(NamedTuple):
     """A stage of this node.
 
     Attributes:
@@ -144,7 +144,7 @@ class Stage(NamedTuple):
 
     pieces: Array
     order: Array
-    shares: dict[int, Share]
+    shares: dict[int, RailShare]
     record_count: int
 
 
@@ -183,7 +183,7 @@ def exact_pieces(mean: WireMean, start: int) -> Array:
     return pieces
 
 
-class _Part(NamedTuple):
+class _RailPart(NamedTuple):
     """A rail's part of a stage of the CPU's, with the owner and the blocks of each run."""
 
     pieces: Array
@@ -191,13 +191,15 @@ class _Part(NamedTuple):
     counts: Array
 
 
-def stages(layout: NodeLayout, rank: int, mean: WireMean, count: int, exact: Array) -> list[Stage]:
+def stages(
+    layout: NodeLayout, rank: int, mean: WireMean, count: int, exact: Array
+) -> list[GpuStage]:
     """Return at most `count` stages of nearly equal length, but one at least.
 
     exact: the pieces of the exact arrays, which the last stage delivers.
     """
     place = compressed.encoding_place(layout, rank)
-    groups = defaultdict[int, list[dict[int, _Part]]](list)
+    groups = defaultdict[int, list[dict[int, _RailPart]]](list)
     total = mean.coded_elements
     done = 0
     for parts in _parts_of_cpu(layout, rank, mean):
@@ -209,7 +211,7 @@ def stages(layout: NodeLayout, rank: int, mean: WireMean, count: int, exact: Arr
     return [*coded, _joined(last, exact, place)]
 
 
-def _parts_of_cpu(layout: NodeLayout, rank: int, mean: WireMean) -> Iterator[dict[int, _Part]]:
+def _parts_of_cpu(layout: NodeLayout, rank: int, mean: WireMean) -> Iterator[dict[int, _RailPart]]:
     """Yield for each stage of the CPU's the parts of the node's rails, by their local ranks."""
     members = defaultdict[int, list[int]](list)
     for number, x in enumerate(mean.arrays):
@@ -230,7 +232,7 @@ def _parts_of_cpu(layout: NodeLayout, rank: int, mean: WireMean) -> Iterator[dic
                     owners = np.full_like(owners, place.node)  # both nodes keep the blocks' order
                 starts = np.flatnonzero(np.diff(owners, prepend=-1))
                 counts = np.diff(starts, append=len(owners))
-                parts[local_rank] = _Part(finder.pieces(blocks), owners[starts], counts)
+                parts[local_rank] = _RailPart(finder.pieces(blocks), owners[starts], counts)
             if parts:
                 yield parts
 
@@ -272,7 +274,7 @@ class _ArrayFinder:
         return pieces
 
 
-def _joined(group: list[dict[int, _Part]], exact: Array, place: Place) -> Stage:
+def _joined(group: list[dict[int, _RailPart]], exact: Array, place: Place) -> GpuStage:
     """Return the stage that consists of these stages of the CPU's."""
     tables = []
     orders = []
@@ -285,7 +287,7 @@ def _joined(group: list[dict[int, _Part]], exact: Array, place: Place) -> Stage:
         pieces["staged"] = byte + nbytes.cumsum() - nbytes
         distances = (owners - place.node) % len(place.layout.nodes)
         order, counts = _order(distances, lengths, len(place.layout.nodes), record, block)
-        share = Share(
+        share = RailShare(
             range(record, record + int(counts.sum())),
             counts,
             slice(row, row + len(pieces)),
@@ -298,7 +300,7 @@ def _joined(group: list[dict[int, _Part]], exact: Array, place: Place) -> Stage:
         block += int(lengths.sum())
     pieces = np.concatenate([*tables, exact])
     exact_blocks = number_blocks(pieces) - block
-    return Stage(
+    return GpuStage(
         pieces, np.concatenate([*orders, [record << 32 | block]]), shares, record + exact_blocks
     )
 

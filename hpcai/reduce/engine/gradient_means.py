@@ -164,7 +164,7 @@ class GradientGroup:
         self.reducers = bucket_reducers(compression, layout, self._buckets, comm.size)
         self._is_wire = all(reducer.is_wire for reducer in self.reducers)
         self.gpu_buckets: GpuBuckets | None = None
-        if coded and self._is_wire and xp is not np:
+        if self.reducers and self._is_wire and xp is not np:
             self._plan_exact([])
             self._plan_gpu_buckets(dict(zip(coded, layout.slots, strict=True)))
         else:

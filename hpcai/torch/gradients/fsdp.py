@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import weakref
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -33,22 +32,25 @@ class _Twin(NamedTuple):
     stream: other_groups.SharedStream | None
 
 
-_twins = weakref.WeakKeyDictionary[dist.ProcessGroup, _Twin]()
+_twins: dict[dist.ProcessGroup, _Twin] = {}
 """All modules of a group share its twin, and so the memory of its calls."""
 
 
 def require_usable_groups(model: torch.nn.Module) -> None:
     """Raise UsageError now if the model's groups could not get twins in the backward pass."""
-    for mesh in {p.device_mesh for p in model.parameters() if hasattr(p, "device_mesh")}:
-        if not all(isinstance(group, ProcessGroupHpcai) for group in mesh.get_all_groups()):
-            other_groups.require_mpi_ranks()
-            if mesh.device_type != "cpu":
-                other_groups.cupy_for(torch.device(mesh.device_type))
+    if not isinstance(dist.group.WORLD, ProcessGroupHpcai):
+        other_groups.require_mpi_ranks()
+    kinds = {p.device_mesh.device_type for p in model.parameters() if hasattr(p, "device_mesh")}
+    for kind in kinds - {"cpu"}:
+        other_groups.cupy_for(torch.device(kind))
 
 
 def _twin_of(group: dist.ProcessGroup, device: torch.device) -> _Twin:
     """Return the twin of a group. The first call is collective."""
     if group not in _twins:
+        # A twin keeps its group alive, so no weak reference would notice that it was destroyed.
+        for destroyed in _twins.keys() - dist.distributed_c10d._world.pg_map.keys():
+            del _twins[destroyed]
         stream = None if device.type == "cpu" else other_groups.SharedStream(device)
         _twins[group] = _Twin(other_groups.twin(group, device, is_flat=False), stream)
     return _twins[group]
@@ -67,7 +69,7 @@ class ShardedHook:
         if compress not in (*FOR_SHARDS, "auto"):
             raise UsageError(
                 f"fully_shard keeps no residuals: expected {', '.join(FOR_SHARDS)} or auto as the "
-                f"codec, got {short_repr(compress)}"
+                f"codec's name, got {short_repr(compress)}"
             )
         self._compress = compress
         self._smallest = smallest

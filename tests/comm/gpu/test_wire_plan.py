@@ -9,7 +9,7 @@ from bench.training import gpu_estimate, gpu_nodes
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.gpu import wire_plan
-from hpcai.comm.gpu.wire_plan import Coding, NodeBarrier, Ready, Round
+from hpcai.comm.gpu.wire_plan import Coding, MessageRound, NodeBarrier, Ready
 from hpcai.comm.gpu.wire_tables import WireArray, WireMean
 from tests.support import device
 
@@ -24,7 +24,7 @@ def plan_of(layout, rank, n, form="fp8", kind="allreduce", shares_memory=True):
 
 def groups_of(plan):
     """Return each round as its messages: whether it is sent, the peer, and the bytes."""
-    rounds = (step.transfers for step in plan.steps if isinstance(step, Round))
+    rounds = (step.transfers for step in plan.steps if isinstance(step, MessageRound))
     return [
         [(True, one.target, one.sent.nbytes) for one in transfers if one.sent.nbytes]
         + [(False, one.source, one.received.nbytes) for one in transfers if one.received.nbytes]
@@ -67,10 +67,10 @@ def test_each_round_meets_its_partners(monkeypatch, sizes, kind, form, n, nodes_
 
 def test_a_stage_is_coded_while_another_travels():
     steps = plan_of(NodeLayout.of_sizes([4, 4]), 0, BUCKET).steps
-    names = {Coding: lambda step: "D" if step.out is None else "E", Round: lambda _: "R"}
+    names = {Coding: lambda step: "D" if step.out is None else "E", MessageRound: lambda _: "R"}
     order = [f"{names[type(step)](step)}{step.stage}" for step in steps if type(step) in names]
     assert " ".join(order) == "E0 E1 R0 D0 E2 R1 D1 R2 D2"
-    assert [type(step) for step in steps[2:7]] == [Coding, Ready, Coding, Ready, Round]
+    assert [type(step) for step in steps[2:7]] == [Coding, Ready, Coding, Ready, MessageRound]
 
 
 @pytest.mark.parametrize("per_node", [1, 4])
