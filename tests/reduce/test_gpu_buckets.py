@@ -250,7 +250,7 @@ def test_a_missing_wait_shows(xp, monkeypatch, wait):
     elif wait == "for the round":
         drop_waits(monkeypatch, lambda *place: place[2] == STREAM and is_own(*place[:2]))
     elif wait == "of the host":
-        monkeypatch.setattr(MessageActions, "await_mark", lambda *_: None)
+        monkeypatch.setattr(MessageActions, "_await_mark", lambda *_: None)
     else:
         monkeypatch.setattr(wire_plan._Planner, "_barrier", lambda _: None)
     with pytest.raises(AssertionError):

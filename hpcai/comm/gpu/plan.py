@@ -87,11 +87,10 @@ EARLIER_WORK = _Access(0, (), ())
 """The work before the call, which may have touched anything."""
 
 
-def plan(steps: Iterable[Step], staged: Container[int], is_idle: bool = False) -> list[Action]:
+def plan(steps: Iterable[Step], staged: Container[int]) -> list[Action]:
     """Return the actions for the steps of a schedule without an opening.
 
     staged: the peers whose messages pass through pinned memory.
-    is_idle: whether the host knows that no earlier work still touches the steps' bytes.
 
     >>> first, second = Span(0, 0, 8), Span(0, 8, 16)
     >>> steps = [Fold(first, first, first, 1), Fold(second, second, second, 1)]
@@ -99,8 +98,7 @@ def plan(steps: Iterable[Step], staged: Container[int], is_idle: bool = False) -
     >>> [type(action).__name__ for action in plan(steps, staged=())]
     ['Fold', 'Record', 'Fold', 'AwaitGpu', 'Send', 'Await']
     """
-    actions = _with_uploads(_join_packs(steps), staged)
-    return _with_waits(actions, staged, [] if is_idle else [EARLIER_WORK])
+    return _with_waits(_with_uploads(_join_packs(steps), staged), staged)
 
 
 def cast_of(copy: Copy) -> str:
@@ -189,14 +187,10 @@ def _with_uploads(actions: Iterable[Action], staged: Container[int]) -> Iterator
             yield Upload(action.slot, received.pop(action.slot))
 
 
-def _with_waits(
-    unordered: Iterable[Action], staged: Container[int], queued: list[_Access]
-) -> list[Action]:
-    """Insert a wait before each round that needs queued work, and a `Record` after that work.
-
-    queued: the work that the host has not waited for.
-    """
+def _with_waits(unordered: Iterable[Action], staged: Container[int]) -> list[Action]:
+    """Insert a wait before each round that needs queued work, and a `Record` after that work."""
     actions: list[Action] = []
+    queued = [EARLIER_WORK]  # the work that the host has not waited for
     record_positions = set()
 
     def records_event_for(messages: Iterable[Send | Receive]) -> bool:

@@ -24,6 +24,7 @@ from hpcai.comm.algorithms.schedule import (
     Receive,
     Send,
     Span,
+    Step,
 )
 from hpcai.comm.executors.python import Routine
 from hpcai.comm.gpu import plan
@@ -164,11 +165,19 @@ class MessageActions:
             case Record():
                 self._recorded.append(self.mark())
             case AwaitGpu():
-                self.await_mark(self._recorded.popleft())
+                self._await_mark(self._recorded.popleft())
             case Download(sends, follows_event):
                 self._download(sends, follows_event)
             case Upload(slot, span):
                 self._upload(self._receiving.pop(slot), span)
+
+    def add_round(self, steps: Sequence[Step], after: StreamMark) -> None:
+        """Append messages that need the work up to a mark, and none that was queued since."""
+        for action in plan.plan(steps, self._links.staged):
+            if isinstance(action, Record):  # the only one, which stands for all earlier work
+                self._recorded.append(after)
+            else:
+                self.add(action)
 
     def mark(self) -> StreamMark:
         """Record an event behind the work so far."""
@@ -176,7 +185,7 @@ class MessageActions:
         self._actions.record(event)
         return StreamMark(event, len(self._uploads))
 
-    def await_mark(self, mark: StreamMark) -> None:
+    def _await_mark(self, mark: StreamMark) -> None:
         """Make the host wait. The event is then reused, and the memory of the uploads before it."""
         self._actions.wait_on_host(mark.event)
         self._idle_events.append(mark.event)
@@ -209,10 +218,10 @@ class MessageActions:
             source = self._at(send.span).address
             actions.copy(self._downloaded[-1].address, source, send.span.nbytes, stream)
         actions.record(event, stream)
-        self.await_mark(StreamMark(event, uploads))
+        self._await_mark(StreamMark(event, uploads))
 
     def _upload(self, received: _Region, span: Span) -> None:
         if len(self._uploads) - self._ended_uploads == UPLOADS:
-            self.await_mark(self.mark())
+            self._await_mark(self.mark())
         self._actions.copy(self._at(span).address, received.address, span.nbytes)
         self._uploads.append(received)

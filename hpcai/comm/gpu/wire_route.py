@@ -11,7 +11,7 @@ import itertools
 from hpcai.comm.algorithms.schedule import Builder
 from hpcai.comm.checking.checks import COMPRESSED
 from hpcai.comm.executors.runner import F32
-from hpcai.comm.gpu import plan, routes, wire_plan, wire_tables
+from hpcai.comm.gpu import routes, wire_plan, wire_tables
 from hpcai.comm.gpu.actions import FACTOR, RANDOM_KEY, STREAM, ActionList, Buffer
 from hpcai.comm.gpu.device import Device
 from hpcai.comm.gpu.nccl import NcclMessage
@@ -158,6 +158,4 @@ class _HostRounds:
                     builder.receive(source, incoming)
                 if outgoing:
                     builder.send(target, outgoing)
-        self._messages.await_mark(self._marks.pop(step.stage))
-        for action in plan.plan(builder.take_steps(), self._links.staged, is_idle=True):
-            self._messages.add(action)
+        self._messages.add_round(builder.take_steps(), self._marks.pop(step.stage))

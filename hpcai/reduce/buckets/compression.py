@@ -22,7 +22,7 @@ MIN_ELEMENTS = 4096
 """By default fewer elements than this are not compressed, since only latency matters for them."""
 
 FOR_SHARDS = {
-    **{name: name for name in ("none", "bf16", "fp16", "fp8", "int8sr", "int4sr")},
+    **{name: name for name in ("none", "bf16", "fp16", "fp8", "fp8sr", "int8sr", "int4sr")},
     "int8": "int8sr",
     "int4": "int4sr",
 }

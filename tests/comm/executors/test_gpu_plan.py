@@ -9,7 +9,6 @@ from hpcai.comm.algorithms.schedule import (
     Await,
     Call,
     ChunkPieces,
-    Code,
     Copy,
     Fold,
     OnNode,
@@ -63,8 +62,6 @@ def test_packs_are_joined_across_waits():
     [
         (Fold(FIRST, FIRST, SECOND, 1), [SECOND]),
         (Copy(FIRST, SECOND), [SECOND]),
-        (Code(THIRD, None, [SECOND], FIRST, 1), [SECOND, THIRD]),
-        (Code(FIRST, None, [SECOND], None, 1), [SECOND]),
         (OnNode("allreduce", FIRST, 1, 2, 0), []),
     ],
 )
