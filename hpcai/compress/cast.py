@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+import numpy as np
+
+from hpcai.common.xp import bfloat16
 from hpcai.compress.blockwise import blockwise
 from hpcai.compress.codec import Codec, stateless
 
@@ -12,7 +17,8 @@ def bf16() -> Codec:
     Payload: 516 bytes a block of 256 elements. Error at most 2^-8 of each value, or 2^-134 if that
     is more.
     """
-    return _half("bf16")
+    # Its records need no scale, so they can be added as bf16 (`stored_scale` in wire.hpp).
+    return _half("bf16", bfloat16)._replace(summable=True)
 
 
 def fp16() -> Codec:
@@ -21,9 +27,9 @@ def fp16() -> Codec:
     Payload: 516 bytes a block of 256 elements. Error at most 2^-11 of each value, or 2^-39 of the
     block's largest magnitude if that is more.
     """
-    return _half("fp16")
+    return _half("fp16", np.uint8)
 
 
-def _half(form: str) -> Codec:
+def _half(form: str, dtype: Any) -> Codec:
     # A stored state loads only into one of the same type, and these codecs store None.
-    return blockwise(form, stochastic=False, seed=0)._replace(init=stateless)
+    return blockwise(form, stochastic=False, seed=0, dtype=dtype)._replace(init=stateless)

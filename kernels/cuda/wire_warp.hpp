@@ -36,7 +36,7 @@ template <class Format>
 HPCAI_TILE void add_record(float* values, const std::uint8_t* bytes, long length, float weight) {
     constexpr int W = kWords<Format>;
     const auto* record = reinterpret_cast<const std::uint32_t*>(bytes);
-    const float scale = weight * float_of(record[0]);
+    const float scale = weight * stored_scale<Format>(record[0]);
     for (int j = 0; j < kPerLane; ++j) {
         const int e = element_of(j);
         if (e < length) values[j] += scale * field_value<Format>(record[1 + e % W], e / W);

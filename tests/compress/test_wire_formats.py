@@ -51,11 +51,11 @@ def test_an_object_has_the_bits_of_its_wire_format(form, xp):
         records = np.empty(-(-n // 256) * wire.record_bytes(form), np.uint8)
 
         reference.encode(form, wire.table(pieces, []), records, x, None, records, key)
-        assert_same_bits(codec.encode(xp.array(x), 0)[0][0], records)
+        assert_same_bits(codec.encode(xp.array(x), 0)[0][0].view(np.uint8), records)
 
         reference.encode(form, wire.table(pieces, []), records, x, residual, records, key)
         payload, _ = codec.keep(xp.array(x), kept, 0)
-        assert_same_bits(payload[0], records)
+        assert_same_bits(payload[0].view(np.uint8), records)
         np.testing.assert_array_equal(device.to_host(kept), residual)  # up to the signs of zeros
 
         decoded = np.empty_like(x)
@@ -64,6 +64,14 @@ def test_an_object_has_the_bits_of_its_wire_format(form, xp):
         weighted = np.float32(0.3) * decoded
         assert_same_bits(codec.put(xp.array(x), payload, 0.3), weighted)
         assert_same_bits(codec.add(xp.array(residual), payload, 0.3), residual + weighted)
+
+
+def test_a_sum_of_bf16_payloads_decodes_to_the_sum_and_keeps_a_nan(xp):
+    codec = compress.bf16()
+    terms = np.float32([[1] * 300, [2] * 300, [4] * 299 + [np.nan]])
+    total = sum(device.to_host(codec.encode(xp.array(x), None)[0][0]) for x in terms)
+    decoded = codec.decode((xp.array(total),), 300)
+    np.testing.assert_array_equal(device.to_host(decoded), [7] * 256 + [np.nan] * 44)
 
 
 def test_1e5_survives_fp16(xp):

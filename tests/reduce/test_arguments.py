@@ -16,7 +16,7 @@ from tests.support.reduce.reducers import REDUCERS
 
 N = 300
 MORE = {
-    "error_feedback": combine.error_feedback(combine.by_gather(cast.bf16())),
+    "error_feedback": combine.error_feedback(combine.by_sum(cast.bf16())),
     "policy": policy.policy(combine.by_gather(cast.bf16()), smallest=10, warmup=1),
     "power_sgd": power_sgd.power_sgd(2, [(0, (20, 10))]),
 }

@@ -27,11 +27,11 @@ from hpcai.reduce.reducers.reducer import Reduced, Reducer
 from hpcai.reduce.reducers.reproducible import reproducible
 from tests.support import device
 from tests.support.ops.foreign import WithDlpack, writable_dlpack
-from tests.support.reduce.reducers import HALF, REDUCERS
+from tests.support.reduce.reducers import REDUCERS
 
 ON_A_DEVICE = (
     "exact",
-    "by_sum half",
+    "by_sum bf16",
     "by_sum random_k",
     "by_gather int8",
     "by_scatter int4",
@@ -51,7 +51,7 @@ def data(rank, n, step=0):
 
 def tolerance(name):
     """by_sum rounds the sum of payloads once more, and says so."""
-    return 2**-8 if "by_sum half" in name else 1e-5
+    return 2**-8 if "by_sum bf16" in name else 1e-5
 
 
 def cases(names, *slow_sizes):
@@ -112,7 +112,7 @@ def test_over_time_delivered_means_plus_residuals_are_the_true_means(name, size)
         for step in range(steps)
     )
     residuals = np.mean([memory.astype(np.float64) for _, memory in results], 0)
-    scale = np.abs(true).max() * (steps if "by_sum half" in name else 1)
+    scale = np.abs(true).max() * (steps if "by_sum bf16" in name else 1)
     np.testing.assert_allclose(results[0][0] + residuals, true, atol=10 * tolerance(name) * scale)
 
 
@@ -460,11 +460,11 @@ def test_power_sgd_is_a_step_of_subspace_iteration_in_blocks_of_any_size(monkeyp
 def test_a_new_mean_is_written_into_another_librarys_array():
     x = np.float32([1025])
     foreign = WithDlpack(x)
-    assert by_sum(HALF).reduce(foreign, threads.alone(), None).mean is foreign
+    assert by_sum(cast.bf16()).reduce(foreign, threads.alone(), None).mean is foreign
     assert x == 1024
 
 
 def test_by_default_a_policy_compresses_at_once():
-    reducer = policy(by_sum(HALF))
+    reducer = policy(by_sum(cast.bf16()))
     x = np.float32([1025])
     assert reducer.reduce(x, threads.alone(), reducer.init(x)) == (1024, 1, (1, None))

@@ -27,7 +27,7 @@ def stored_state(name, codec_state, rank):
 @pytest.mark.promise
 @pytest.mark.parametrize(
     "name, codec_state",
-    # The 16-bit codecs took `by_sum`, whose state differs from that of today's `by_scatter`.
+    # fp16 took `by_sum`, whose state differs from that of today's `by_scatter`.
     [("bf16", None), ("fp16", None), ("fp8", [0, 0, None]), ("int8", [0, 0, None])],
 )
 def test_a_stored_residual_joins_the_next_mean(name, codec_state):

@@ -205,8 +205,11 @@ def _decoded(form: str, records: Array, divisor: int = 1) -> Array:
     else:
         # The signed shift back extends the field's sign.
         levels = (codes << (32 - bits)).view(np.int32) >> (32 - bits)
+    stored = words[:, :1].view(np.float32)
+    if form == "bf16":  # its scale only tells whether a block is NaN, so records can be added
+        stored = np.where(np.isnan(stored), stored, np.float32(1))
     # The divisor joins the scale, as in the kernels, where a mean then costs no further operation.
-    scales = np.float32(1) / np.float32(divisor) * words[:, :1].view(np.float32)
+    scales = np.float32(1) / np.float32(divisor) * stored
     return (scales * levels.astype(np.float32)).ravel()
 
 

@@ -72,7 +72,7 @@ def by_sum(codec: Codec) -> Reducer:
     """
     if not codec.summable:
         raise ValueError(
-            f"the payloads of {codec.name} cannot be summed; use by_name, by_gather or by_scatter"
+            f"the payloads of {codec.name} cannot be summed; use by_gather, by_scatter or by_name"
         )
 
     @takes(x="f32 n", writes="x")

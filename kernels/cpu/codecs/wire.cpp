@@ -186,8 +186,8 @@ HPCAI_TILE void decode_records(float* __restrict out, float weight,
 #pragma GCC unroll 32
             for (int field = 0; field < kBlock / W; ++field) {
                 float sum = kAdds ? out[field * W + w] : -0.0f;
-                ((sum +=
-                  weight * float_of(records[0]) * field_value<Format>(records[1 + w], field)),
+                ((sum += weight * wire::stored_scale<Format>(records[0]) *
+                         field_value<Format>(records[1 + w], field)),
                  ...);
                 out[field * W + w] = sum;
             }

@@ -159,6 +159,18 @@ HPCAI_TILE float scale_of(float statistic) {
     return scale < kSmallestScale ? 0.0f : scale;
 }
 
+// The scale in a record's first word.
+template <class Format>
+HPCAI_TILE float stored_scale(std::uint32_t word) {
+    return float_of(word);
+}
+// That of bf16 only tells whether the block is NaN, and else counts as 1. So a sum of records, taken
+// as arrays of bf16, decodes to the sum of their values.
+template <>
+HPCAI_TILE float stored_scale<Bfloat>(std::uint32_t word) {
+    return float_of(word) * 0.0f + 1.0f;
+}
+
 HPCAI_TILE float inverse_of(float scale) { return scale > 0.0f ? 1.0f / scale : 0.0f; }
 
 template <class Format>

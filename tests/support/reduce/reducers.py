@@ -2,7 +2,6 @@
 
 import numpy as np
 
-from hpcai.common.xp import bfloat16
 from hpcai.compress import cast, dynamiq, quantize, random_k, sign, top_k
 from hpcai.compress.codec import Codec
 from hpcai.reduce.reducers.combine import by_gather, by_scatter, by_sum, exact
@@ -13,17 +12,9 @@ from hpcai.reduce.reducers.reproducible import reproducible
 
 OWN = Codec("own", lambda x, state: ((np.round(x, 1),), state), lambda payload, n: payload[0])
 
-HALF = Codec(
-    "half",
-    lambda x, state: ((x.astype(bfloat16),), state),
-    lambda payload, n: payload[0].astype(np.float32),
-    summable=True,
-)
-
-
 REDUCERS = {
     "exact": exact(),
-    "by_sum half": by_sum(HALF),
+    "by_sum bf16": by_sum(cast.bf16()),
     "by_sum random_k": by_sum(random_k(0.2)),
     **{
         f"{way.__name__} {codec.name}": way(codec)
