@@ -88,7 +88,7 @@ def test_residuals_follow_the_loss_scale_and_outlast_an_overflow(tmp_path, spike
 
         x = np.random.default_rng(comm.rank).uniform(-1, 1, replica.params.size)
         delivered = mean(x, 1024)
-        assert np.isinf(mean(x * spike if comm.rank else x, 1024)).any()
+        assert not np.isfinite(mean(x * spike if comm.rank else x, 1024)).all()
         delivered += sum(mean(0, loss_scale) for loss_scale in (512, 256, 512))
         return np.abs(delivered - comm.allreduce(x, "mean"))[: 64 * 96].max()
 

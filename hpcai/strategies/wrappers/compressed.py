@@ -150,7 +150,7 @@ def reduce_scaled(
     collectives: Collectives,
     algorithm: str,
 ) -> None:
-    """Reduce a bucket under f16's loss scale, exactly if it overflows on any rank. Collective."""
+    """Reduce a bucket under f16's loss scale. An overflow changes no residual. Collective."""
     # What overflows f16 is still finite here, and would outlast its step in the residuals.
     all_fit = votes.all_true(dp, largest_magnitude(x) < F16_MAX * dp.size)
     x /= loss_scale  # so that the residuals are valid at every scale

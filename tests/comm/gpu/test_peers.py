@@ -7,7 +7,6 @@ from unittest.mock import MagicMock, call
 import numpy as np
 import pytest
 
-from hpcai.comm.algorithms.schedule import Span
 from hpcai.comm.gpu import node, peers
 from hpcai.comm.gpu.actions import ActionList, Buffer, array_buffers
 from hpcai.comm.gpu.direct import NodeCall
@@ -99,7 +98,7 @@ def test_a_segment_gets_only_what_others_read(xp, transport, monkeypatch, kind, 
     monkeypatch.setattr(ActionList, "launch", lambda actions, _: actions.add("LAUNCH", 0))
     actions = ActionList(xp)
     call = NodeCall(kind, 4, range(3), root, np.dtype("f4"), "sum")
-    node.NodeGpus(gpus, 0).add(actions, Buffer(0), [Span(0, 0, 24)], call)
+    node.NodeGpus(gpus, 0).add(actions, Buffer(0), 6, call)
     listed = list(decoded(actions.words))
     assert [tuple(operands[:3]) for name, operands in listed if name == "COPY"] == copies
     assert [(name, *operands[:1]) for name, operands in listed if name != "COPY"] == [

@@ -26,7 +26,7 @@ WAITS = "streamSynchronize", "eventSynchronize", "deviceSynchronize", "eventQuer
 NAMES_A_WAIT = re.compile(r"wait_on_|wait_event|WaitEvent|synchronize\(|[qQ]uery\(|\.done\b")
 """Tells hpcai's waits from those that cupy makes for itself, as in `get` or in its pinned pool."""
 
-HELPERS = {"synchronize", "is_done", "_Query.done", "NodeGpus._barrier", "CopyStream.copy"}
+HELPERS = {"synchronize", "is_done", "_Query.done", "NodeGpus.barrier", "CopyStream.copy"}
 """Functions that wait for their callers, whose lines are the sites."""
 
 PACKAGE = f"{Path(hpcai.__file__).parent}/"
