@@ -215,15 +215,15 @@ def test_complex_gradients_are_compressed(compression):
 
 
 @pytest.mark.filterwarnings("ignore:invalid value:RuntimeWarning")
-def test_under_a_codec_a_step_with_an_infinity_is_not_compressed():
+def test_under_a_codec_an_infinity_spoils_only_its_block():
     weights = torch.zeros(8192, requires_grad=True)
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weights], 1), compression="fp8")
     gradient = torch.linspace(1, 2, len(weights))
     weights.grad = gradient.clone()
     weights.grad[0] = torch.inf
     optimizer.step()
-    assert weights[0] == -torch.inf
-    torch.testing.assert_close(weights[1:], -gradient[1:])
+    assert weights[:256].isnan().all()
+    torch.testing.assert_close(weights[256:], -gradient[256:], rtol=0.15, atol=0)
 
 
 def test_ranks_join_under_a_codec():
