@@ -42,7 +42,7 @@ struct ArrayValues {
 
 HPCAI_TILE long itemsize(long type) { return type == F32 ? 4 : 2; }
 
-// Two counts, the pieces, and the order: for each run, its first record << 32 | its first block.
+// Two counts, the pieces, and the order: of each stretch, its first record << 32 | its first block.
 struct StageTable {
     const long* numbers;
 
@@ -52,9 +52,9 @@ struct StageTable {
     // kNoBlock or more for a record that only pads a message.
     HPCAI_TILE long block_of(long record) const {
         const long* const order = reinterpret_cast<const long*>(pieces() + numbers[0]);
-        const long run =
+        const long row =
             order[find_row(numbers[1], record, [=](long i) { return order[i] >> 32; })];
-        return (run & kNoBlock) + record - (run >> 32);
+        return (row & kNoBlock) + record - (row >> 32);
     }
     // The rest of a piece from this block on.
     HPCAI_TILE StagePiece from_block(long block) const {

@@ -284,7 +284,8 @@ class _Planner:
         records = range(stage.record_count)
         if self._mean.kind == "reduce_scatter":
             share = stage.shares.get(self._delivering_rank(), _NO_SHARE)
-            records = share.records[: int(share.counts[:1].sum())]
+            owned = share.counts[0] if share.records else 0  # the distance 0 is this node
+            records = share.records[:owned]
         if records:
             self.steps.append(Coding(index, records, (), terms))
 

@@ -137,7 +137,7 @@ class GpuStage(NamedTuple):
 
     Attributes:
         pieces: of all shares, and then those of the exact arrays, whose records do not exist.
-        order: for each run of records whose blocks are adjacent, the first of both.
+        order: for each *stretch*, of adjacent blocks with one owner, its first record and block.
         shares: by the local ranks of their rails.
         record_count: of all these pieces.
     """
@@ -168,7 +168,8 @@ def number_blocks(pieces: Array) -> int:
 
 def staged_bytes(pieces: Array) -> Array:
     """Return the bytes that each piece takes when it is staged: whole blocks, which are aligned."""
-    return block_counts(pieces) * BLOCK * np.where(pieces["staged_type"], 2, 4)
+    itemsizes = np.where(pieces["staged_type"] == TYPES[DTYPES["f32"]], 4, 2)
+    return block_counts(pieces) * BLOCK * itemsizes
 
 
 def exact_pieces(mean: WireMean, start: int) -> Array:
@@ -184,11 +185,11 @@ def exact_pieces(mean: WireMean, start: int) -> Array:
 
 
 class _RailPart(NamedTuple):
-    """A rail's part of a stage of the CPU's, with the owner and the blocks of each run."""
+    """A rail's part of a stage of the CPU's, with each stretch's owner and number of blocks."""
 
     pieces: Array
     owners: Array
-    counts: Array
+    lengths: Array
 
 
 def stages(
@@ -204,10 +205,12 @@ def stages(
     done = 0
     for parts in _parts_of_cpu(layout, rank, mean):
         elements = sum(int(part.pieces["length"].sum()) for part in parts.values())
-        groups[count * (done + elements // 2) // total].append(parts)
+        middle = done + elements // 2
+        groups[count * middle // total].append(parts)
         done += elements
-    *others, last = groups.values() or [[]]
-    coded = [_joined(group, exact[:0], place) for group in others]
+    *others, last = groups.values() or [[]]  # without buckets, one stage has only the exact arrays
+    no_pieces = np.zeros(0, PIECE)
+    coded = [_joined(group, no_pieces, place) for group in others]
     return [*coded, _joined(last, exact, place)]
 
 
@@ -231,8 +234,8 @@ def _parts_of_cpu(layout: NodeLayout, rank: int, mean: WireMean) -> Iterator[dic
                 if compressed.exchanges(len(place.layout.nodes), call.kind):
                     owners = np.full_like(owners, place.node)  # both nodes keep the blocks' order
                 starts = np.flatnonzero(np.diff(owners, prepend=-1))
-                counts = np.diff(starts, append=len(owners))
-                parts[local_rank] = _RailPart(finder.pieces(blocks), owners[starts], counts)
+                lengths = np.diff(starts, append=len(owners))
+                parts[local_rank] = _RailPart(finder.pieces(blocks), owners[starts], lengths)
             if parts:
                 yield parts
 
@@ -275,45 +278,52 @@ class _ArrayFinder:
 
 
 def _joined(group: list[dict[int, _RailPart]], exact: Array, place: Place) -> GpuStage:
-    """Return the stage that consists of these stages of the CPU's."""
+    """Return the stage that consists of these stages of the CPU's. Its shares follow each other."""
+    nodes = len(place.layout.nodes)
     tables = []
     orders = []
     shares = {}
-    row = block = record = byte = 0
+    next_row = next_block = next_record = next_byte = 0
     for local_rank in sorted(set().union(*group)):
         parts = [of_rails[local_rank] for of_rails in group if local_rank in of_rails]
-        pieces, owners, lengths = map(np.concatenate, zip(*parts, strict=True))
+        pieces = np.concatenate([part.pieces for part in parts])
+        owners = np.concatenate([part.owners for part in parts])
+        lengths = np.concatenate([part.lengths for part in parts])
+
         nbytes = staged_bytes(pieces)
-        pieces["staged"] = byte + nbytes.cumsum() - nbytes
-        distances = (owners - place.node) % len(place.layout.nodes)
-        order, counts = _order(distances, lengths, len(place.layout.nodes), record, block)
+        pieces["staged"] = next_byte + nbytes.cumsum() - nbytes
+        distances = (owners - place.node) % nodes
+        order, counts = _order(distances, lengths, nodes, next_record, next_block)
         share = RailShare(
-            range(record, record + int(counts.sum())),
-            counts,
-            slice(row, row + len(pieces)),
-            range(byte, byte + int(nbytes.sum())),
+            records=range(next_record, next_record + int(counts.sum())),
+            counts=counts,
+            pieces=slice(next_row, next_row + len(pieces)),
+            staged=range(next_byte, next_byte + int(nbytes.sum())),
         )
         shares[local_rank] = share
         tables.append(pieces)
         orders.append(order)
-        row, record, byte = share.pieces.stop, share.records.stop, share.staged.stop
-        block += int(lengths.sum())
+
+        next_row = share.pieces.stop
+        next_block += int(lengths.sum())
+        next_record = share.records.stop
+        next_byte = share.staged.stop
+
     pieces = np.concatenate([*tables, exact])
-    exact_blocks = number_blocks(pieces) - block
-    return GpuStage(
-        pieces, np.concatenate([*orders, [record << 32 | block]]), shares, record + exact_blocks
-    )
+    exact_blocks = number_blocks(pieces) - next_block
+    orders.append(_order_rows(np.array([next_record]), np.array([next_block])))  # the exact arrays
+    return GpuStage(pieces, np.concatenate(orders), shares, next_record + exact_blocks)
 
 
 def _order(
     distances: Array, lengths: Array, nodes: int, first_record: int, first_block: int
 ) -> tuple[Array, Array]:
-    """Sort a share's runs of blocks by their owners' distances, so that each message is adjacent.
+    """Sort a share's stretches by their owners' distances, so that each message is adjacent.
 
-    Returns: the rows of the stage's order, and the records at each distance.
+    Returns: the rows of the stage's order, and the number of records at each distance.
     """
     blocks = first_block + lengths.cumsum() - lengths
-    counts = np.bincount(distances, lengths, nodes).astype(np.int64)
+    counts = np.bincount(distances, weights=lengths, minlength=nodes).astype(np.int64)
     if lengths.sum() >= MIN_ALIGNED_BLOCKS * nodes:
         padding = -counts % ALIGNED_RECORDS
         padded = np.flatnonzero(padding)
@@ -324,4 +334,9 @@ def _order(
     # Stable, since records carry no index: all nodes must order an owner's blocks alike.
     order = np.argsort(distances, kind="stable")
     records = first_record + lengths[order].cumsum() - lengths[order]
-    return records << 32 | blocks[order], counts
+    return _order_rows(records, blocks[order]), counts
+
+
+def _order_rows(first_records: Array, first_blocks: Array) -> Array:
+    """Return one number for each stretch. On 1,000 nodes a stage has nearly one for each block."""
+    return first_records << 32 | first_blocks
