@@ -226,6 +226,25 @@ def test_ranks_that_differ_in_check_finite_are_told(xp):
     run_on_gpus(2, program)
 
 
+def test_the_next_call_does_not_overwrite_records_that_another_gpu_still_reads(xp, monkeypatch):
+    monkeypatch.setattr(workspace, "MIN_EXACT_BYTES", 0)
+    call = CompressedCall("bf16", (((0, 512),),))
+
+    def program(comm):
+        for _ in range(2):  # the first time, the workspace grows and the hosts wait
+            x = xp.full(512, 1 + 2 * comm.rank, "f4")
+            later = xp.zeros(4096, "f4")
+            comm.compressed_mean(call, [x], None)
+            comm.allreduce(later)  # is copied into the workspace, over the records
+            if comm.rank == 0:  # so its GPU runs as far ahead as it may
+                xp.cuda.Device().synchronize()
+            comm.barrier()
+            mean = x.get()
+        return mean
+
+    np.testing.assert_array_equal(run_on_gpus(2, program), 2)
+
+
 def drop_waits(monkeypatch, is_dropped):
     wait = ActionList.wait_on_stream
 
