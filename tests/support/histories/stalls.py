@@ -67,5 +67,6 @@ def _start_failing_nccl(comm: Any, cupy: Any, has_recovered: threading.Event) ->
     communicator.check_async_error.side_effect = [None, library.NcclError(REMOTE_ERROR)]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(library, "NcclCommunicator", lambda *_: communicator)
+        patch.setattr(nccl, "_idle", {})  # an earlier test's communicator would be reused
         with pytest.raises(peers.GpuSetupError, match="REMOTE_ERROR"):
             nccl.OwnCarrier(comm.transport, cupy)
