@@ -279,7 +279,7 @@ def test_linked_files_are_pages_of_the_site():
     names = [linked.page_name(path) for path in linked.files()]
     assert len(set(names)) == len(names)
     assert {"notes/comm", "repository/CHANGELOG", "repository/bench/results/headline"} <= set(names)
-    assert "repository/tests/support/family/__init__.py" in names  # through CONTRIBUTING.md
+    assert "repository/tests/standin/README" in names  # through CONTRIBUTING.md
 
 
 def anchors(path):

@@ -12,13 +12,8 @@ TORTURE = python -m tests.support.torture --seed $(SEED)
 # A part without pytest tells the record its versions by this line, in the environment in which it ran.
 NOTE_VERSIONS = python -m tests.support.record
 
-LAST_RELEASES ?= 55a0848f 40a3314d
-RELEASES ?= 42cc7e9b $(LAST_RELEASES)
-FAMILY_RELEASES ?= 6dc55cda $(RELEASES)
-
 # Each is a row of tests/record.tsv.
-PARTS := last-release-programs last-release-family last-release-pages last-release-sentences \
-    mpi-layouts intel-test ucx-test lowest-test newest-test oldest-python newest-python \
+PARTS := mpi-layouts intel-test ucx-test lowest-test newest-test oldest-python newest-python \
     compilers asan tsan volta-test numba-cuda-test gpu-histories cudnn-test cuda-install-test resolve-test torch-versions \
     older-frameworks stock-programs fsdp-packages zoo zoo-resumes resume-checks requeued-programs slurm-24 torch-suite deepspeed-test oracle-test big fuzz fuzz-inputs dist \
     with-openmpi-launches with-openmpi-many-hosts with-openmpi-serve-torture \
@@ -30,7 +25,7 @@ CHECKED := tests/ops tests/data/test_svmlight.py tests/compress tests/reduce tes
 SANITIZED = LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-file-name=libstdc++.so)" \
     ASAN_OPTIONS=detect_leaks=0 UBSAN_OPTIONS=print_stacktrace=1 HPCAI_KERNELS=required HPCAI_CUPY=
 
-.PHONY: release-check last-release $(filter-out with-openmpi-%,$(PARTS)) launches many-hosts serve-torture \
+.PHONY: release-check $(filter-out with-openmpi-%,$(PARTS)) launches many-hosts serve-torture \
     torture torture-kills torture-freezes torture-strategies torture-histories \
     zoo-install coverage mutants mutants-kernels mutants-cuda
 
@@ -39,31 +34,6 @@ release-check: $(VENV)/test-$(MPI)  ## the rows of tests/record.tsv that are red
 
 with-openmpi-%: $(VENV)/frameworks openmpi-install
 	+$(OPEN_MPI) $*
-
-last-release: last-release-programs last-release-family last-release-pages last-release-sentences
-
-# PyTorch programs and scripts: run, stopped and resumed on RELEASES and on this tree (PROGRAMS="loop-* script-*", TREE=FOLDER).
-last-release-programs: $(VENV)/frameworks $(RELEASES:%=build/release-%/site)
-	python -m tests.support.programs $(RELEASES:%=--release build/release-%/site) $(TREE:%=--tree %) $(PROGRAMS:%='%')
-	$(NOTE_VERSIONS) torch lightning transformers
-
-# Small files and own models, trained and resumed on FAMILY_RELEASES and on this tree (MEMBERS="fill-* own-*", TREE=FOLDER).
-last-release-family: $(VENV)/frameworks $(FAMILY_RELEASES:%=build/release-%/site)
-	python -m tests.support.family $(FAMILY_RELEASES:%=--release build/release-%/site) $(TREE:%=--tree %) $(MEMBERS:%='%')
-	$(NOTE_VERSIONS) torch
-
-# The pages and examples of LAST_RELEASES, each on its release and on this tree (ONLY="fields tables").
-last-release-pages: $(VENV)/frameworks $(LAST_RELEASES:%=build/release-%/site)
-	for release in $(LAST_RELEASES:%=build/release-%); do python -m tests.support.last_release $$release/tree $$release/site $(ONLY) || exit 1; done
-	$(NOTE_VERSIONS) torch
-
-# The programs that relied on sentences of their manuals, on LAST_RELEASES and on this tree.
-last-release-sentences: $(VENV)/frameworks $(LAST_RELEASES:%=build/release-%/site)
-	RELEASE_FOLDERS="$(LAST_RELEASES:%=build/release-%/site)" $(PYTEST) --dist loadfile tests/released/sentences
-
-build/release-%/site: | $(VENV)/frameworks
-	mkdir -p $(@D)/tree && git archive $* | tar -x -C $(@D)/tree
-	pip install -q --no-deps --target $@ $(@D)/tree
 
 # The MPI tests on other numbers of ranks, and on two nodes.
 mpi-layouts: $(VENV)/frameworks

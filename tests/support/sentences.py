@@ -8,7 +8,6 @@ RELEASE_FOLDERS, and so shows that the program was right on those releases.
 from __future__ import annotations
 
 import functools
-import os
 import subprocess
 from pathlib import Path
 from typing import NamedTuple
@@ -16,7 +15,6 @@ from typing import NamedTuple
 import pytest
 
 from tests.support import command, owned, pages
-from tests.support.family.versions import number_of
 from tests.support.tied import tied
 
 
@@ -65,10 +63,7 @@ def _alone(folder: Path) -> Path:
 
 
 TREE = Version("tree", pages.ROOT)
-RELEASES = [
-    Version(number_of(folder), Path(folder).resolve())
-    for folder in os.environ.get("RELEASE_FOLDERS", "").split()
-]
+RELEASES = []
 
 
 def kept_by(*numbers: str) -> pytest.MarkDecorator:

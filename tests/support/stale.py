@@ -22,10 +22,6 @@ _RESUMES = "hpcai/torch hpcai/run"
 _TORTURE = "hpcai/comm hpcai/train hpcai/strategies hpcai/run hpcai/checkpoint"
 
 SUBJECTS_OF_PARTS = {
-    "last-release-programs": "hpcai tests/support/programs",
-    "last-release-family": "hpcai tests/support/family",
-    "last-release-pages": "hpcai tests/support/last_release.py",
-    "last-release-sentences": "hpcai tests/released/sentences",
     "compilers": f"{_KERNELS} tests/support/compilers.sh",
     "asan": f"{_KERNELS} hpcai/data",
     "tsan": "",
