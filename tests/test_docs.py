@@ -191,9 +191,7 @@ def test_pages_name_no_option_that_there_is_not():
     for path in pages.pages():
         if "notes" in path.parts:
             continue
-        # These options belong to the zoo's packages, which run with them.
-        text = re.sub(r"<!-- table: zoo-resumes -->\n(\|.*\n)*", "", path.read_text())
-        for name in COMMAND.findall(re.sub(r"<!--.*?-->", "", text)):
+        for name in COMMAND.findall(re.sub(r"<!--.*?-->", "", path.read_text())):
             assert name in known, (
                 f"{path.name}: "
                 f"--{name}{' has another name now' if name.replace('-', '_') in RENAMED else ''}"
@@ -227,7 +225,7 @@ OTHERS = {
     "private-buckets fsdp-prefetch mpi-world no-python no-local-rank check-resume check-at "
     "check-steps",
     "examples/burgers": "group-size",
-    "users' programs": "devices out checkpoint load-epoch",
+    "users' programs": "devices out checkpoint load load-epoch restore",
     "pip": "force-reinstall no-binary no-cache-dir no-deps no-index find-links",
     "cmake": "build target",
     "mpi4py": "mpi-lib-version",
