@@ -1,6 +1,6 @@
 # Short targets; README, .ci/run and people use the same ones. Variables: MPI (mpich, openmpi or intel), VENV, PYTHON, RANKS,
 # JOBS (processes of pytest for slow tests, many of which wait), LOCK (empty for the newest versions of all packages),
-# BASE (the commit after which `make check` looks for changes), MINUTES and ROWS (of `make rest`).
+# BASE (the commit after which `make check` and `make test-slow` look for changes).
 PYTHON ?= python3
 MPI ?= mpich
 VENV ?= .venv$(if $(filter mpich,$(MPI)),,-$(MPI))
@@ -9,7 +9,6 @@ RANKS ?= 2
 JOBS ?= 3
 MPI_RANKS ?= 4
 MPI_TESTS ?= not slow or promise
-MINUTES ?= 30
 LOCK ?= constraints.txt
 # The variables also reach the environment in which pip builds the kernels. Python compiles a module at its first import.
 INSTALL = $(if $(LOCK),PIP_CONSTRAINT=$(LOCK) PIP_BUILD_CONSTRAINT=$(LOCK)) pip install -q --no-compile
@@ -51,7 +50,7 @@ OPEN_MPI = $(MAKE) MPI=openmpi VENV=.venv-openmpi EXTRAS=test,serve,encrypt
 PYTEST = pytest -q -n $(JOBS) --dist worksteal
 
 .PHONY: train doctor test check test-all ci-install uv-install compile-torch compile-tests \
-    ci-mpi ci-open-mpi bridge-test open-mpi-promises rest lint format types structure promise-test mpi-test cupy-test cupy-wheel \
+    ci-mpi ci-open-mpi bridge-test open-mpi-promises test-slow gate lint format types structure promise-test mpi-test cupy-test cupy-wheel \
     openmpi-install docs slurm-scripts figures bench bench-mpis gpu-check gpu-wheels lock clean help
 
 train: $(VENV)/run-$(MPI)  ## train the digits on 2 ranks
@@ -73,10 +72,13 @@ structure: $(VENV)/dev-$(MPI)
 
 test-all: test lint types structure mpi-test  ## also lint, types, and MPI on 4 ranks
 
-rest: export HPCAI_KERNELS := required
-rest: export HPCAI_CUPY := required
-rest: $(VENV)/frameworks openmpi-install  ## all other tests in turn, for MINUTES; writes tests/record.tsv (ROWS="tests/run asan")
-	@python -m tests.support.rest --minutes $(MINUTES) --jobs $(JOBS) $(ROWS)
+test-slow: export HPCAI_KERNELS := required
+test-slow: export HPCAI_CUPY := required
+test-slow: $(VENV)/frameworks openmpi-install  ## the slow tests of what you changed; logs in build/test-slow
+	@python -m tests.support.touched --slow --jobs $(JOBS) $(BASE)
+
+gate:  ## what every commit must pass: .ci/run; 20 minutes, as root
+	.ci/run
 
 # One process runs a whole file, since the tests of many files share a costly launch.
 promise-test: $(VENV)/frameworks  ## the slow tests of README's promises; as root

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import dataclasses
 import re
-import sys
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -151,54 +150,6 @@ def _patch_row(name: str, patch: patches.Patch) -> tuple[str, ...]:
     )
 
 
-def tested_with() -> Table:
-    """Return the versions with which tests have passed, except those of the zoo's packages."""
-    sys.path.append(str(Path(__file__).parents[1]))
-    from tests.support import record
-    from tests.zoo.package import named, names
-
-    versions = record.tested_with(record.read())
-    software = versions.keys() - {named(name).title for name in names()}
-    rows = [(name, ", ".join(versions[name])) for name in sorted(software, key=str.lower)]
-    return ("software", "versions"), rows
-
-
-def zoo() -> Table:
-    """Return the packages of the zoo, and the versions with which it last passed."""
-    sys.path.append(str(Path(__file__).parents[1]))
-    from tests.support import record
-    from tests.zoo.package import named, names
-
-    (part,) = (row for row in record.read() if row.name == "zoo")
-    versions = record.tested_with([part])
-    untested = "the last run failed" if part.failed else "not yet run"
-    rows = []
-    for package in map(named, names()):
-        version = ", ".join(versions.get(package.title, [untested]))
-        rows.append((package.title, package.oracle, version))
-    return ("package", "equals", "tested version"), rows
-
-
-def zoo_resumes() -> Table:
-    """Return the last verdict of --check-resume on each package of the zoo."""
-    sys.path.append(str(Path(__file__).parents[1]))
-    from tests.support import record
-    from tests.zoo.package import named, names
-
-    (part,) = (row for row in record.read() if row.name == "zoo-resumes")
-    versions = record.tested_with([part])
-    verdicts = record.verdicts(part)
-    untested = "the last run failed" if part.failed else "not yet run"
-    rows = []
-    for package in map(named, names()):
-        title = " ".join([package.title, *versions.get(package.title, [])])
-        # The step of the preemption, and so that of a difference, belongs to the test's input.
-        options = [f"`{word}`" for word in package.resume.options if "--check-at" not in word]
-        verdict = re.sub(r" from step \d+", "", verdicts.get(package.title, untested))
-        rows.append((title, " ".join(options), verdict))
-    return ("package", "options for a restart", "verdict"), rows
-
-
 def job_ends(name: str) -> Table:
     """Return the rules or the obstacles by which a batch job is requeued."""
     from hpcai.submit import decision
@@ -217,9 +168,6 @@ TABLES: dict[str, Callable[..., Table]] = {
     "exit-codes": exit_codes,
     "metrics": prometheus_metrics,
     "patches": patched_names,
-    "tested": tested_with,
-    "zoo": zoo,
-    "zoo-resumes": zoo_resumes,
     "job-ends": job_ends,
     "costs": costs.table,
     "devices": devices.table,

@@ -24,16 +24,13 @@ from hpcai.comm.launch import placement
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.watchdog import timeouts
 from hpcai.ops import blas, pools, threads
-from tests.support import levels, owned, record
+from tests.support import levels, owned
 
 for _package in Path(__file__).parent.glob("support/*/__init__.py"):
     pytest.register_assert_rewrite(f"tests.support.{_package.parent.name}")
 
 LAUNCHED = launch()
 UNDER_LAUNCHER = bool(LAUNCHED.name)
-
-# The file in which `make rest` learns what ran. A pytest that a test starts must not write to it.
-SUMMARIES = os.environ.pop("TEST_SUMMARIES", None)
 
 # A test that opens an s3:// URL without a server of its own must reach neither a cloud nor a
 # machine's metadata service.
@@ -105,18 +102,6 @@ def pytest_collection_modifyitems(config, items):
         (selected if runs else deselected).append(item)
     config.hook.pytest_deselected(items=deselected)
     items[:] = selected
-
-
-def pytest_sessionfinish(session):
-    if SUMMARIES and LAUNCHED.rank == 0:
-        reports = session.config.pluginmanager.getplugin("terminalreporter").stats
-        summary = {kind: len(reports.get(kind, ())) for kind in ("passed", "skipped", "failed")}
-        files = {session.config.rootpath / report.fspath for report in reports.get("passed", ())}
-        versions = record.versions_in_use("".join(map(Path.read_text, files))) if files else []
-        for report in reports.get("passed", ()):  # of what a test ran in another environment
-            properties = report.user_properties
-            versions += [value for key, value in properties if key in ("version", "verdict")]
-        record.summarize(SUMMARIES, versions, **summary)
 
 
 @pytest.hookimpl(tryfirst=True)

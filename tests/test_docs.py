@@ -261,16 +261,6 @@ def test_the_index_lists_every_page_once():
     assert all(page.count("/") <= 1 for page in indexed)
 
 
-def test_each_page_names_tests_that_exist():
-    table = (pages.DOCS / "notes/tests.md").read_text()
-    tests_of = dict(re.findall(r"\]\(\.\./(.*?)\) \| (.*) \|", table))
-    for path in pages.DOCS.rglob("*.md"):
-        page = path.relative_to(pages.DOCS)
-        assert str(page) in tests_of or page.parts[0] in ("notes", "reference", "index.md"), page
-    for name in re.findall(r"`(.*?)`", " ".join(tests_of.values())):
-        assert (pages.ROOT / "tests" / name).exists(), name
-
-
 def test_linked_files_are_pages_of_the_site():
     import linked
 

@@ -1,1 +1,1 @@
-"""What tests share, and the programs behind `make rest`."""
+"""What tests share, and the programs behind the targets of make."""

@@ -275,7 +275,6 @@ def try_wheel(python, wheel, folder):
         if f"hpcai.{command}" not in NEED_EXTRAS:
             run(folder / "bin/hpcai", "help", command, cwd=here, env=path, timeout=120)
     say("each command starts")
-    run(tool, ROOT / "tests/support/record.py", cwd=here, env=path)  # notes its versions
 
 
 def trained(output, also):

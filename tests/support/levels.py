@@ -1,6 +1,6 @@
 """Derives the marker `slow` from a test's folder and its other markers.
 
-CONTRIBUTING.md explains the three kinds of test. Nothing is drawn: a kind always has the same tests.
+CONTRIBUTING.md explains the markers. Nothing is drawn: `make test` always has the same tests.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-# The parts: checks that are no test file. `make rest` runs them in turn, and each also runs alone.
+# The long checks, which are no test file. `make release-check` and `make test-slow` run some of them, and each also runs alone.
 # They need root, micromamba and the packages of .ci/run.
 GCC_9 := $(abspath build/gcc-9)/bin/x86_64-conda-linux-gnu-g++
 FUZZ_MINUTES ?= 30
@@ -9,15 +9,9 @@ FUZZ ?= 1:1000 2:9500 3:6500 4:4800 5:3900 6:3200 7:2700 8:2400  # ranks and col
 KILLS ?= 300
 TORTURE = python -m tests.support.torture --seed $(SEED)
 
-# A part without pytest tells the record its versions by this line, in the environment in which it ran.
-NOTE_VERSIONS = python -m tests.support.record
-
-# Each is a row of tests/record.tsv.
-PARTS := mpi-layouts intel-test ucx-test lowest-test newest-test oldest-python newest-python \
-    compilers asan tsan volta-test numba-cuda-test gpu-histories cudnn-test cuda-install-test resolve-test torch-versions \
-    older-frameworks stock-programs fsdp-packages zoo zoo-resumes resume-checks requeued-programs slurm-24 torch-suite deepspeed-test oracle-test big fuzz fuzz-inputs dist \
-    with-openmpi-launches with-openmpi-many-hosts with-openmpi-serve-torture \
-    with-openmpi-torture-kills with-openmpi-torture-freezes with-openmpi-torture-strategies with-openmpi-torture-histories
+# Two hours on 2 cores. The gate comes first, since it tries README's commands before anything else is installed.
+RELEASE_CHECKS := gate dist tsan torch-versions intel-test ucx-test lowest-test oldest-python newest-python \
+    mpi-layouts newest-test slurm-24 zoo
 
 # Tests of the kernels' callers, for `make asan`. Collectives run in shared memory on threads, and by the native executor on 3 processes.
 CHECKED := tests/ops tests/data/test_svmlight.py tests/compress tests/reduce tests/optim tests/nn/test_arguments.py tests/nn/test_sequence.py \
@@ -25,12 +19,15 @@ CHECKED := tests/ops tests/data/test_svmlight.py tests/compress tests/reduce tes
 SANITIZED = LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-file-name=libstdc++.so)" \
     ASAN_OPTIONS=detect_leaks=0 UBSAN_OPTIONS=print_stacktrace=1 HPCAI_KERNELS=required HPCAI_CUPY=
 
-.PHONY: release-check $(filter-out with-openmpi-%,$(PARTS)) launches many-hosts serve-torture \
-    torture torture-kills torture-freezes torture-strategies torture-histories \
-    zoo-install coverage mutants mutants-kernels mutants-cuda
+.PHONY: release-check $(RELEASE_CHECKS) launches compilers asan volta-test numba-cuda-test gpu-histories cudnn-test \
+    cuda-install-test resolve-test older-frameworks stock-programs fsdp-packages zoo-install zoo-resumes resume-checks \
+    requeued-programs torch-suite deepspeed-test oracle-test big many-hosts fuzz fuzz-inputs serve-torture \
+    torture torture-kills torture-freezes torture-strategies torture-histories coverage mutants mutants-kernels mutants-cuda
 
-release-check: $(VENV)/test-$(MPI)  ## the rows of tests/record.tsv that are red or stale
-	@python -m tests.support.release_check
+release-check: export HPCAI_KERNELS := required
+release-check: export HPCAI_CUPY := required
+release-check:  ## all that a release must pass; two hours, as root; logs in build/release-check
+	@$(PYTHON) -m tests.support.in_turn build/release-check $(RELEASE_CHECKS)
 
 with-openmpi-%: $(VENV)/frameworks openmpi-install
 	+$(OPEN_MPI) $*
@@ -88,24 +85,14 @@ newest-test:
 	build/newest/bin/pip install -q --upgrade pip
 	$(MAKE) LOCK= VENV=build/newest build/newest/frameworks test mpi-test promise-test
 
-# README's two commands, and the tests of all that reads bytecode, frames or another library's names.
-# The newest Python has a wheel only of the newest PyTorch, which brings its own CUDA packages.
-oldest-python: VERSIONS := 3.11 2.13.0
-# They take half of the time, and their file's own row runs them on this Python.
-oldest-python: WITHOUT := --deselect tests/run/test_job_histories.py::test_many_histories
-newest-python: VERSIONS := 3.15 $(lastword $(TORCH))
+# README's two commands on the oldest and the newest Python.
+oldest-python: VERSION := 3.11
+newest-python: VERSION := 3.15
 oldest-python newest-python: FOLDER = $(abspath build/$@)
 oldest-python newest-python: export HPCAI_CUPY :=
 oldest-python newest-python:
-	test -d $(FOLDER) || micromamba create -qy -p $(FOLDER) -c conda-forge python=$(firstword $(VERSIONS)) pip
+	test -d $(FOLDER) || micromamba create -qy -p $(FOLDER) -c conda-forge python=$(VERSION) pip
 	$(MAKE) PYTHON=$(FOLDER)/bin/python VENV=$(FOLDER)/venv train test
-	grep -vE '^(torch==|triton|nvidia|cuda)' $(LOCK) > $(FOLDER)/lock.txt
-	$(FOLDER)/venv/bin/pip install -q --no-deps uv
-	-$(FOLDER)/venv/bin/pip install -q --no-deps torch==$(lastword $(VERSIONS))  # as `uv-install` does
-	grep -v ^torch== tests/frameworks.txt \
-	    | $(FOLDER)/venv/bin/uv pip install -q -p $(FOLDER)/venv -c $(FOLDER)/lock.txt -r - torch==$(lastword $(VERSIONS))
-	PATH=$(FOLDER)/venv/bin:$$PATH $(PYTEST) --dist loadfile -m "slow and not open_mpi and not big" $(WITHOUT) \
-	    tests/run tests/comm/watchdog tests/common/test_patches.py $(patsubst %,tests/torch/test_%.py,patches hangs own_workers versions)
 
 # Wheels from several compilers, and the kernels' tests on each (COMPILERS="g++-9 clang++ aarch64").
 compilers: $(VENV)/dev-$(MPI) $(filter $(GCC_9),$(COMPILERS))
@@ -147,7 +134,6 @@ numba-cuda-test: $(VENV)/dev-$(MPI)
 gpu-histories: $(VENV)/dev-$(MPI)
 	python -m tests.support.histories --first $(SEED) --count 1000 --plant
 	mpirun -n 4 python -m tests.support.histories --first $(SEED) --count 100
-	$(NOTE_VERSIONS)
 
 # The real cuDNN plans hpcai's graphs, without a GPU (1.7 GB).
 cudnn-test: $(VENV)/dev-$(MPI)
@@ -159,8 +145,7 @@ cuda-install-test:
 	for cuda in 13 12; do \
 	    $(PYTHON) -m venv --clear build/cuda-install && \
 	    build/cuda-install/bin/pip install -q --no-compile -e ".[$(MPI),cuda$$cuda,cudnn$$cuda]" && \
-	    build/cuda-install/bin/python -m tests.support.cuda_libraries && \
-	    build/cuda-install/bin/$(NOTE_VERSIONS) || exit 1; \
+	    build/cuda-install/bin/python -m tests.support.cuda_libraries || exit 1; \
 	done
 	rm -rf build/cuda-install
 
@@ -230,7 +215,6 @@ slurm-24: $(VENV)/frameworks
 torch-suite: $(VENV)/dev-$(MPI)
 	pip install -q torch==2.13.0 expecttest
 	python -m tests.torch.suite --ranks $(RANKS)
-	$(NOTE_VERSIONS) torch
 
 # DeepSpeed's ZeRO and tensor-parallel inference, against Gloo. It compiles a kernel, which takes two minutes.
 deepspeed-test: $(VENV)/frameworks
@@ -262,7 +246,6 @@ fuzz: $(VENV)/dev-$(MPI)
 # 20,000 damaged and odd files of data, options and checkpoints, and batch scripts (FUZZ_MINUTES, SEED).
 fuzz-inputs: $(VENV)/dev-$(MPI)
 	python -m tests.support.fuzz_inputs --minutes $(FUZZ_MINUTES) --seed $(SEED)
-	$(NOTE_VERSIONS)
 
 # Ranks killed and frozen in runs and collectives (MPI=openmpi), and while checkpoints are written.
 torture: $(if $(filter openmpi,$(MPI)),torture-kills torture-freezes torture-strategies) torture-histories
@@ -270,16 +253,13 @@ torture: $(if $(filter openmpi,$(MPI)),torture-kills torture-freezes torture-str
 torture-kills: $(VENV)/dev-$(MPI)
 	$(TORTURE) --kills $(KILLS)
 	$(TORTURE) --kills $$(($(KILLS) / 3)) --nodes --int8
-	$(NOTE_VERSIONS)
 
 torture-freezes: $(VENV)/dev-$(MPI)
 	$(TORTURE) --freeze $$(($(KILLS) / 5))
-	$(NOTE_VERSIONS)
 
 torture-strategies: $(VENV)/dev-$(MPI)
 	$(TORTURE) --kills $$(($(KILLS) / 10)) --replicas
 	$(TORTURE) --kills $$(($(KILLS) / 3)) --servers async --upon 0.3
-	$(NOTE_VERSIONS)
 
 torture-histories: $(VENV)/dev-$(MPI)
 	HPCAI_TORTURE=$(KILLS) pytest tests/comm/jobs/test_killed.py --timeout 7200

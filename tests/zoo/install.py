@@ -14,7 +14,7 @@ from pathlib import Path
 
 from packaging.requirements import Requirement
 
-from tests.support.record import ROOT
+from tests.support.pages import ROOT
 from tests.zoo.package import named, names
 
 ENVIRONMENTS = ROOT / "build/zoo"

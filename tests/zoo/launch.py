@@ -10,8 +10,8 @@ import subprocess
 from pathlib import Path
 
 from tests.support import command
+from tests.support.pages import ROOT
 from tests.support.ports import free_ports
-from tests.support.record import ROOT
 from tests.support.tied import tied
 from tests.zoo.install import ENVIRONMENTS
 from tests.zoo.package import named

@@ -90,13 +90,6 @@ class Package:
         """The options that `hpcai torch` needs."""
         return ["--cuda-as-cpu"] if self.cuda_error else []
 
-    @property
-    def oracle(self) -> str:
-        """The manual's name for the run that it must equal."""
-        if self.cuda_error:
-            return "Gloo"
-        return "its own launch" if self.spawns else "torchrun"
-
     def command_on(self, nodes: int) -> str:
         ranks = self.ranks
         return self.command.format(ranks=ranks, nodes=nodes, ranks_per_node=ranks // nodes)

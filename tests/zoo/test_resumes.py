@@ -7,13 +7,11 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from hpcai.run.queue.signals import REQUEUE
-from tests.support.record import VERDICT_SEPARATOR
 from tests.zoo import install
 from tests.zoo.launch import Launches
 from tests.zoo.package import names
@@ -42,9 +40,7 @@ def contents(folder: Path) -> dict[str, bytes | None]:
 
 
 @pytest.mark.parametrize("name", (ZOO or "").split() or names())
-def test_the_check_gives_a_package_its_verdict(
-    name: str, tmp_path: Path, record_property: Callable[[str, object], None]
-) -> None:
+def test_the_check_gives_a_package_its_verdict(name: str, tmp_path: Path) -> None:
     assert install.is_installed(name), f"run make zoo-install ZOO={name}"
     launches = Launches(name, tmp_path)
     package = launches.package
@@ -55,7 +51,7 @@ def test_the_check_gives_a_package_its_verdict(
         said = re.search(r"--check-resume: (([^:,]*).*)", outcome.log)
         assert said, outcome.log[-6000:]
         text, verdict = said.groups()
-        print(text)
+        print(f"{package.title} {install.version(name)}: {text}")
         if outcome.code != REQUEUE:
             break
 
@@ -64,5 +60,3 @@ def test_the_check_gives_a_package_its_verdict(
     assert after == before
     assert verdict == package.resume.verdict, outcome.log[-6000:]
     assert outcome.code == EXIT_CODES[verdict.split()[0]]
-    record_property("version", f"{package.title} {install.version(name)}")
-    record_property("verdict", f"{package.title}{VERDICT_SEPARATOR}{verdict}")

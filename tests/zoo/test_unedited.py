@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import command
-from tests.support.record import ROOT
+from tests.support.pages import ROOT
 from tests.support.submit.queued import QueuedProgram
 from tests.support.submit.slurm_cluster import Cluster, refused, wait_for
 from tests.zoo.install import ENVIRONMENTS

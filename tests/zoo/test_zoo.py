@@ -1,7 +1,7 @@
 """Public packages train the same weights under `hpcai torch` as under torchrun.
 
 `make zoo` sets ZOO to the packages that must run, or to "" for all. Without ZOO only the gate's case
-runs, so that `make rest` does not run the zoo twice.
+runs.
 """
 
 from __future__ import annotations
@@ -65,7 +65,6 @@ def test_a_package_trains_the_weights_of_its_oracle(
     name: str,
     nodes: int,
     prepare: Callable[[str], Launches],
-    record_property: Callable[[str, object], None],
 ) -> None:
     if not install.is_installed(name):
         (pytest.skip if ZOO is None else pytest.fail)(f"run make zoo-install ZOO={name}")
@@ -84,6 +83,5 @@ def test_a_package_trains_the_weights_of_its_oracle(
 
     _, weights = package.read_weights(outcome.folder)
     difference = largest_difference(weights, expected)
-    print(f"largest difference: {difference:.1e}")
+    print(f"{package.title} {install.version(name)}, largest difference: {difference:.1e}")
     assert difference <= ROUNDING
-    record_property("version", f"{package.title} {install.version(name)}")
