@@ -1,4 +1,4 @@
-"""The documented installs bring one CUDA, and install.md's job on GPUs and build with CMake run.
+"""The documented installs bring one CUDA, and the job on GPUs and the build with CMake run.
 
 The tests that ask the package index run in `make resolve-test`.
 """
@@ -26,6 +26,7 @@ from tests.support.command import needs_mpirun
 from tests.support.submit.slurm_cluster import Cluster, refused
 
 PAGE = pages.DOCS / "install.md"
+BUILD_PAGE = pages.DOCS / "notes/build.md"
 PROJECT = tomllib.loads((pages.ROOT / "pyproject.toml").read_text())["project"]
 EXTRAS = PROJECT["optional-dependencies"]
 RESOLVERS = os.environ.get("RESOLVERS", "")
@@ -147,8 +148,8 @@ def test_the_page_installs_what_the_check_of_a_gpu_tries(cuda, torch):
     assert (f"hpcai[cuda{cuda},cudnn{cuda}]", torch) in commands_in(PAGE.read_text())
 
 
-def block_with(text):
-    return next(block for block in pages.blocks(PAGE) if text in block.text)
+def block_with(text, page=PAGE):
+    return next(block for block in pages.blocks(page) if text in block.text)
 
 
 @pytest.fixture
@@ -189,7 +190,7 @@ def test_cmake_says_what_to_install(missing, tmp_path):
     assert done.returncode
     advice = re.search(rf"{re.escape(sys.executable)} -m (pip install .*)", done.stderr)
     assert advice, done.stderr
-    assert advice[1] in block_with("cmake -S").text
+    assert advice[1] in block_with("cmake -S", BUILD_PAGE).text
     assert missing in advice[1]
 
 
@@ -231,7 +232,8 @@ def test_the_recipe_for_cmake_puts_the_module_into_the_package(tmp_path):
     for name in ("hpcai", "kernels"):
         shutil.copytree(pages.ROOT / name, tmp_path / name, ignore=shutil.ignore_patterns("*.so"))
     shutil.copy(pages.ROOT / "CMakeLists.txt", tmp_path)
-    _, *lines = block_with("cmake -S").text.splitlines()  # the first line installs packages
+    # The first line installs packages.
+    _, *lines = block_with("cmake -S", BUILD_PAGE).text.splitlines()
     lines.append("python -c 'import hpcai._native'")
     variables = pages.with_this_python(tmp_path) | {"VIRTUAL_ENV": sys.prefix}
     subprocess.run(["bash", "-ec", "\n".join(lines)], cwd=tmp_path, env=variables, check=True)

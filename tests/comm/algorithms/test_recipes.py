@@ -1,4 +1,4 @@
-"""The recipes of docs/architecture.md work on a copy of the source, and its paths exist."""
+"""The recipes of docs/notes/recipes.md work on a copy of the source, and the pages' paths exist."""
 
 import re
 import shutil
@@ -15,6 +15,7 @@ from tests.support import pages
 from tests.support.command import needs_mpirun
 
 PAGE = pages.DOCS / "architecture.md"
+RECIPES = pages.DOCS / "notes/recipes.md"
 
 pytestmark = [
     needs_mpirun,
@@ -27,7 +28,7 @@ def follow(heading, folder):
     for name in ("hpcai", "kernels", "slurm"):
         shutil.copytree(pages.ROOT / name, folder / name)
     section = folder / "section.md"
-    section.write_text(PAGE.read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0])
+    section.write_text(RECIPES.read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0])
     for block in pages.blocks(section, ("diff",)):
         header, *lines = block.text.splitlines(keepends=True)
         path = folder / header.split()[1]
@@ -59,7 +60,7 @@ def remove_kernels(folder):
 def test_the_files_and_names_on_the_page_exist():
     text = PAGE.read_text()
     pictures = "".join(path.read_text() for path in pages.DOCS.glob("pictures/*.svg"))
-    paths = re.findall(r"[`>]((?:hpcai|kernels|docs)/[\w/.]+)", text + pictures)
+    paths = re.findall(r"[`>]((?:hpcai|kernels|docs)/[\w/.]+)", text + pictures + RECIPES.read_text())
     names = re.findall(r"`([\w/.]+)`\S* \| `(\w+)` \|", text.split("\n## ")[1])
     assert paths
     assert names
