@@ -293,9 +293,10 @@ def test_the_reference_names_the_members_that_it_shows():
         assert not re.search(r":members: *$", path.read_text(), re.MULTILINE), path.name
 
 
-def test_each_result_names_its_version():
+def test_each_result_names_the_code_that_it_measured():
+    """By a commit; README's figures, which each release measures anew, by the version."""
     for path in (pages.ROOT / "bench/results").glob("*.md"):
-        assert re.search(r"hpcai \d\.\d", path.read_text()), path.name
+        assert re.search(r"commit `?[0-9a-f]{8}|hpcai \d\.\d", path.read_text()), path.name
 
 
 def test_code_on_pages_is_not_wider_than_they_are():
