@@ -131,23 +131,27 @@ def prometheus_metrics(source: str) -> Table:
 
 
 def patched_names() -> Table:
-    """Return the names of other libraries that hpcai replaces."""
-    noticed = "what a program can notice"
-    head = ("patch", "replaces", "when", "why", noticed, "written for", "if a name is missing")
-    return head, [_patch_row(name, patch) for name, patch in patches.PATCHES.items()]
+    """Return the names of other libraries that hpcai replaces, and what a program can notice."""
+    rows = []
+    for name, patch in _patches().items():
+        targets = (f"`{patches.dotted(path)}`" for path in (*patch.targets, *patch.optional))
+        rows.append((as_markdown(name), ", ".join(targets), patch.when, patch.noticed))
+    return ("patch", "replaces", "when", "what a program can notice"), rows
 
 
-def _patch_row(name: str, patch: patches.Patch) -> tuple[str, ...]:
-    outcome = "error" if patch.refuses else "warning"
-    return (
-        as_markdown(name),
-        ", ".join(f"`{patches.dotted(path)}`" for path in (*patch.targets, *patch.optional)),
-        patch.when,
-        patch.reason,
-        patch.noticed,
-        patch.written_for.versions,
-        f"{outcome}: {as_markdown(patch.without)}" if patch.targets else "it is skipped",
-    )
+def patch_reasons() -> Table:
+    """Return why each patch exists, and what happens without it."""
+    rows = []
+    for name, patch in _patches().items():
+        outcome = "error" if patch.refuses else "warning"
+        without = f"{outcome}: {as_markdown(patch.without)}" if patch.targets else "it is skipped"
+        rows.append((as_markdown(name), patch.reason, patch.written_for.versions, without))
+    return ("patch", "why", "written for", "if a name is missing"), rows
+
+
+def _patches() -> dict[str, patches.Patch]:
+    """Return the patches without those of pytorch_lightning, which repeat lightning.pytorch's."""
+    return {name: row for name, row in patches.PATCHES.items() if "pytorch_lightning" not in name}
 
 
 def job_ends(name: str) -> Table:
@@ -168,6 +172,7 @@ TABLES: dict[str, Callable[..., Table]] = {
     "exit-codes": exit_codes,
     "metrics": prometheus_metrics,
     "patches": patched_names,
+    "patch-reasons": patch_reasons,
     "job-ends": job_ends,
     "costs": costs.table,
     "devices": devices.table,

@@ -60,7 +60,9 @@ def remove_kernels(folder):
 def test_the_files_and_names_on_the_page_exist():
     text = PAGE.read_text()
     pictures = "".join(path.read_text() for path in pages.DOCS.glob("pictures/*.svg"))
-    paths = re.findall(r"[`>]((?:hpcai|kernels|docs)/[\w/.]+)", text + pictures + RECIPES.read_text())
+    paths = re.findall(
+        r"[`>]((?:hpcai|kernels|docs)/[\w/.]+)", text + pictures + RECIPES.read_text()
+    )
     names = re.findall(r"`([\w/.]+)`\S* \| `(\w+)` \|", text.split("\n## ")[1])
     assert paths
     assert names
