@@ -25,7 +25,7 @@ from hpcai.monitor import metrics
 from hpcai.nn.table import MODELS
 from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.reduce.reducers.codec_table import CODECS
-from hpcai.reduce.reducers.robust import RULES
+from hpcai.reduce.robust import RULES
 from hpcai.strategies.named import STRATEGIES
 from hpcai.train.options import parser, readers
 from hpcai.train.options.options import Options

@@ -63,7 +63,7 @@ INNER = {
     "nn.teacher.distillation_loss",
     "compress.codec.check_payload",
     "reduce.reducers.codec_table.reducer_of",
-    "nn.external.of_object",
+    "nn.external_model.of_object",
     "nn.fusion.fused",
     "nn.layers.lazy",
     "nn.models.parts",

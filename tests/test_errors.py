@@ -71,7 +71,7 @@ def test_a_count_that_may_be_one_is_written_by_the_function_that_knows_the_singu
         "combine.py: {nodes} nodes",  # two at least
         "lengths.py: {longest} elements",  # the end of a range
         "cores.py: {sizes} ranks",  # a sum, such as 3 + 2
-        "external.py: {functions.reduction} over samples",  # no count
+        "external_model.py: {functions.reduction} over samples",  # no count
         "page.py: {len(runs)} runs",  # two at least
         "timeline.py: {event.get('of')} ranks",  # one of them failed, and others went on
         "calls.py: {kind} joins rows",  # no count

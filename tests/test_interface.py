@@ -3,19 +3,17 @@
 import importlib
 import importlib.util
 import inspect
-import pickle
 import re
 import subprocess
 import sys
 from pathlib import Path
-from unittest import mock
 
 import pytest
 
 import hpcai
-from hpcai import errors, released
+from hpcai import errors
+from hpcai.common.commands import COMMANDS
 from tests.support import pages, reference
-from tests.support.released.paths import python
 
 pytestmark = pytest.mark.skipif(not pages.DOCS.exists(), reason="installed without docs")
 
@@ -24,8 +22,17 @@ GROUPS = {"data.transforms", "optim.clip", "optim.schedules", "reduce.robust", "
 
 SOURCE = Path(hpcai.__file__).parent
 PACKAGES = [
-    name for name in hpcai.__all__ if (SOURCE / name).is_dir() or (SOURCE / "tools" / name).is_dir()
+    f"hpcai.{prefix}{name}"
+    for name in hpcai.__all__
+    for prefix in ("", "tools.")
+    if (SOURCE / prefix.rstrip(".") / name).is_dir()
 ]
+
+
+def run_python(*arguments):
+    done = subprocess.run([sys.executable, "-Werror", *arguments], capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (0, "")
+    return done.stdout
 
 
 def test_the_reference_names_each_object_in_its_package():
@@ -42,15 +49,16 @@ def test_the_reference_names_each_object_in_its_package():
         assert last in dir(package), name
 
 
-@pytest.mark.parametrize("path", ["hpcai", *(f"hpcai.{name}" for name in PACKAGES)])
+@pytest.mark.parametrize("path", ["hpcai", *PACKAGES])
 def test_every_public_name_is_in_the_reference(path):
     documented = {id(reference.reached(name)) for name in reference.names()}
     package = importlib.import_module(path)
     for name in package.__all__:
         value = getattr(package, name)
         assert id(value) in documented or not callable(value), name
-        if callable(value) and importlib.util.find_spec(f"{path}.{name}"):
-            assert f"{path}.{name}" in released.FUNCTIONS  # else the module's import replaces it
+        if callable(value):
+            # The import of a module of this name would replace the function.
+            assert importlib.util.find_spec(f"{path}.{name}") is None, name
     with pytest.raises(AttributeError, match="no attribute 'nothing'"):
         _ = package.nothing
 
@@ -71,54 +79,26 @@ def test_pages_and_examples_import_only_public_names():
 
 
 @pytest.mark.promise
-def test_the_short_paths_of_the_tools_give_no_warning():
+def test_the_tools_have_short_paths():
     program = """
 import hpcai.inference, hpcai.registry, hpcai.rl, hpcai.shrink
 from hpcai.registry import Registry
 from hpcai.rl import *
 from hpcai.shrink import smaller
-from hpcai.report.__main__ import main
 assert Registry is hpcai.registry.Registry is hpcai.tools.registry.folder.Registry
-assert callable(smaller) and callable(ppo) and hpcai.registry.__doc__
-from hpcai.generate import *
-assert GenerateOptions
-import pydoc
-assert "ppo" in pydoc.render_doc(hpcai.rl)
-from unittest.mock import patch
-attest = hpcai.registry.attest
-with patch("hpcai.registry.attest", 1), patch("hpcai.registry.new", 2, create=True):
-    with patch("hpcai.registry.attest", 3):
-        assert hpcai.tools.registry.attest == 3
-    assert hpcai.registry.attest == 1
-assert hpcai.registry.attest is attest and not hasattr(hpcai.registry, "new")
+assert callable(smaller) and callable(ppo) and callable(hpcai.inference.restore)
 """
-    done = python(program, "-Werror::DeprecationWarning")
-    assert (done.returncode, done.stderr) == (0, "")
-    command = [sys.executable, "-Werror::DeprecationWarning", "-m", "hpcai.report", "--help"]
-    done = subprocess.run(command, capture_output=True, text=True)
-    assert (done.returncode, done.stderr) == (0, "")
-    assert "python -m hpcai.report" in done.stdout
+    run_python("-c", program)
+    assert "python -m hpcai.report" in run_python("-m", "hpcai.report", "--help")
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_each_command_has_a_module_to_run(command):
+    spec = importlib.util.find_spec(f"hpcai.{command}")
+    if spec.submodule_search_locations:
+        spec = importlib.util.find_spec(f"hpcai.{command}.__main__")
+    assert 'if __name__ == "__main__":' in Path(spec.origin).read_text()
 
 
 def test_a_package_imports_its_modules_on_demand():
-    done = python(
-        "import hpcai; hpcai.nn.fields.fcn, hpcai.compress.cast.bf16, hpcai.tools.rl.loop,"
-        "hpcai.data.sources.load, hpcai.run.run.Run, hpcai.train.options.options.Options;"
-        "assert not hasattr(hpcai.train, '__main__')"
-    )
-    assert (done.returncode, done.stderr) == (0, "")
-
-
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
-@pytest.mark.parametrize("path", sorted(released.FUNCTIONS))
-def test_a_function_at_the_path_of_a_released_module_has_its_names(path):
-    module = importlib.import_module(path)  # which binds the module to its name in the package
-    function = reference.reached(path)
-    assert inspect.isfunction(function)
-    package = reference.reached(path.rpartition(".")[0])
-    assert pickle.loads(pickle.dumps([function, package])) == [function, package]
-    with mock.patch.object(function, "patched", 1, create=True):
-        assert module.patched == 1
-    for name in (*dir(module), *released.renamed(path)):
-        if not name.startswith("_"):
-            assert getattr(function, name) is getattr(module, name), name
+    run_python("-c", "import hpcai; hpcai.checkpoint, hpcai.nn.fields.fcn, hpcai.compress.cast")

@@ -213,11 +213,8 @@ def test_other_packages_use_only_the_front(modules, package, insiders):
                 assert not inner or is_open or inner in offered, f"{path} imports {name}"
 
 
-def test_only_lazy_packages_and_old_paths_import_by_a_string(modules):
-    assert structure.string_importers(modules) == [
-        "hpcai.ops.__init__",
-        "hpcai.released",
-    ]
+def test_only_a_lazy_package_imports_by_a_string(modules):
+    assert structure.string_importers(modules) == ["hpcai.ops.__init__"]
 
 
 def test_class_names_are_unique(modules):

@@ -17,7 +17,7 @@ from hpcai.comm.gpu.wire_plan import Coding, TermRecords, ValueSource
 from hpcai.comm.gpu.wire_tables import OWN_RANK
 from hpcai.common.xp import bfloat16
 from hpcai.compress import random_k
-from hpcai.compress.top_k import largest
+from hpcai.compress.top_k_codec import largest
 from hpcai.ops import wire
 from hpcai.ops.gpu import collective_launches as launches
 from hpcai.ops.gpu.copy_launches import copy_arrays

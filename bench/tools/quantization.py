@@ -30,7 +30,7 @@ from bench.harness.training import build_replica
 from hpcai.comm.communicator import Communicator
 from hpcai.data.dataset import take
 from hpcai.ops import blas
-from hpcai.tools.shrink.smaller import smaller
+from hpcai.tools.shrink.shrinking import smaller
 from hpcai.train.options import parser
 from hpcai.train.planning import resolve
 from hpcai.train.settings import TrainingSettings

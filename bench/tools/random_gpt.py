@@ -12,7 +12,7 @@ import numpy as np
 
 from hpcai.comm import threads
 from hpcai.nn import models
-from hpcai.nn.gpt import Shape, gpt
+from hpcai.nn.gpt_model import Shape, gpt
 from hpcai.parallel import mesh as meshes
 from hpcai.parallel import tensor
 from hpcai.parallel.mesh import Mesh

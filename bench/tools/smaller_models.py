@@ -15,7 +15,7 @@ from bench.tools import torch_pruning
 from hpcai.checkpoint import weights
 from hpcai.common import strict_json
 from hpcai.data import sources
-from hpcai.tools.shrink.smaller import smaller
+from hpcai.tools.shrink.shrinking import smaller
 from hpcai.tools.shrink.structured import sizes_of
 
 

@@ -293,7 +293,7 @@ def cost(steps: int) -> None:
 
     rng = np.random.default_rng(0)
     data = rng.random((20_000, 784), np.float32), rng.integers(10, size=20_000)
-    text = f"text:{hpcai.__path__[0]}/released.txt"
+    text = f"text:{hpcai.__path__[0]}/comm/communicator.py"
     models: dict[str, dict[str, Any]] = {
         "the default: mlp, digits": {"steps": 6 * steps},
         "the same with `--compress int8`": {"steps": 6 * steps, "compress": "int8"},

@@ -28,7 +28,7 @@ from hpcai.data import sharding, sources
 from hpcai.data.dataset import Dataset, take
 from hpcai.nn import models
 from hpcai.ops import blas
-from hpcai.reduce.reducers import robust
+from hpcai.reduce import robust
 from hpcai.train import loop
 
 RANKS = 10

@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import ast
 import importlib
+import importlib.util
 import sys
 from collections.abc import Callable
-from functools import partial
+from types import ModuleType
 from typing import Any
-
-from hpcai import released
 
 
 def attach(
@@ -38,24 +37,20 @@ def attach(
 
     def load(offered: str) -> Any:
         if offered not in homes:
-            return released.old_attribute(package, offered)
+            return _submodule(package, offered)
         module, name = homes[offered]
-        old_path = f"{package}.{offered}"
         home = importlib.import_module(module)
-        if not hasattr(home, "__path__"):
-            value = getattr(home, name)
-            if old_path in released.FUNCTIONS:
-                released.share_module_names(old_path, value)
-            return vars(sys.modules[package]).setdefault(offered, value)
-        submodule = importlib.import_module(f"{module}.{name}")
-        if module != package and released.renamed(old_path):
-            vars(submodule)["__getattr__"] = partial(_old_name, old_path, submodule.__name__)
-        return submodule
+        if hasattr(home, "__path__"):
+            return importlib.import_module(f"{module}.{name}")
+        return vars(sys.modules[package]).setdefault(offered, getattr(home, name))
 
     public = public or [*homes]
     return load, lambda: sorted(public), public
 
 
-def _old_name(old_path: str, path: str, name: str) -> Any:
-    """Return a renamed object of a module that a release had where the front offers it."""
-    return released.old_attribute(old_path if name in released.renamed(old_path) else path, name)
+def _submodule(package: str, name: str) -> ModuleType:
+    """Import a module at its first use, so that `hpcai.torch.model` works after `import hpcai`."""
+    is_public = name.isidentifier() and not name.startswith("_")
+    if not is_public or importlib.util.find_spec(f"{package}.{name}") is None:
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+    return importlib.import_module(f"{package}.{name}")

@@ -84,8 +84,7 @@ def _picklable(maker: Callable[_P, Transform]) -> Callable[_P, Transform]:
     @functools.wraps(maker)
     def make(*args: _P.args, **kwargs: _P.kwargs) -> Transform:
         transform = maker(*args, **kwargs)
-        # pickle needs the module's own attribute, which released.py may have wrapped.
-        remake = functools.partial(globals()[maker.__name__], *args, **kwargs)
+        remake = functools.partial(make, *args, **kwargs)
         return transform._replace(apply=_PicklableApply(remake, transform))
 
     return make

@@ -1,8 +1,8 @@
 # The names of this package. common/front.py imports each at its first use.
 
-from hpcai.nn.external import external as external
-from hpcai.nn.gpt import Shape as Shape
-from hpcai.nn.gpt import gpt as gpt
+from hpcai.nn.external_model import external as external
+from hpcai.nn.gpt_model import Shape as Shape
+from hpcai.nn.gpt_model import gpt as gpt
 from hpcai.nn.images import avg_pool as avg_pool
 from hpcai.nn.images import global_avg_pool as global_avg_pool
 from hpcai.nn.images import group_norm as group_norm
@@ -16,8 +16,8 @@ from hpcai.nn.layers import linear as linear
 from hpcai.nn.layers import max_pool as max_pool
 from hpcai.nn.layers import relu as relu
 from hpcai.nn.layers import reshape as reshape
-from hpcai.nn.llama import LlamaShape as LlamaShape
-from hpcai.nn.llama import llama as llama
+from hpcai.nn.llama_model import LlamaShape as LlamaShape
+from hpcai.nn.llama_model import llama as llama
 from hpcai.nn.losses import Loss as Loss
 from hpcai.nn.losses import mean_squared_error as mean_squared_error
 from hpcai.nn.losses import softmax_cross_entropy as softmax_cross_entropy

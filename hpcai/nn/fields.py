@@ -12,7 +12,7 @@ import numpy as np
 from hpcai.common.xp import Array, namespace
 from hpcai.errors import DataError, UsageError
 from hpcai.nn import layers, models, sequence
-from hpcai.nn.external import is_external
+from hpcai.nn.external_model import is_external
 from hpcai.nn.losses import Loss
 from hpcai.nn.models import Model
 

@@ -29,7 +29,7 @@ class Loss(NamedTuple):
             with a teacher, which needs the samples x too (see teacher.py).
         weigh: target -> the divisor of the mean, if it is not the number of targets.
         trial: (params, x, target) raises UsageError if the loss is not a sum over samples (see
-            external.py).
+            external_model.py).
         is_packed: whether samples are packed windows (see packed.py).
         teacher: the flat parameters of the teacher, if there is one.
         takes_nan: whether it leaves out targets of NaN by itself (see fields.py).

@@ -18,7 +18,7 @@ import numpy as np
 
 from hpcai.common.text import counted, printable
 from hpcai.common.xp import Array, to_host
-from hpcai.nn.external import is_external
+from hpcai.nn.external_model import is_external
 from hpcai.nn.losses import weights_of
 from hpcai.nn.models import Model
 

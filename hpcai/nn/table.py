@@ -17,8 +17,8 @@ from typing import Any, NamedTuple, cast
 
 from hpcai.common.choices import Allowed, Choice, because
 from hpcai.nn import models, residual_net
-from hpcai.nn.gpt import Shape, gpt
-from hpcai.nn.llama import LlamaShape, llama
+from hpcai.nn.gpt_model import Shape, gpt
+from hpcai.nn.llama_model import LlamaShape, llama
 from hpcai.nn.losses import Loss
 from hpcai.nn.models import Model
 from hpcai.nn.split import UNSPLIT, Split

@@ -19,8 +19,6 @@ import importlib
 from collections.abc import Iterator
 from typing import Any
 
-from hpcai import released
-
 _MODULES = (
     "native",
     "products",
@@ -72,6 +70,6 @@ def __getattr__(name: str) -> Any:
         matches = (function for candidate, function in _operations() if candidate == name)
         attribute = next(matches, None)
     if attribute is None:
-        return released.old_attribute(__name__, name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     globals()[name] = attribute  # later uses find it without this function
     return attribute

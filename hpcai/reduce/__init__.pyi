@@ -1,6 +1,7 @@
 # The names of this package. common/front.py imports each at its first use.
 
 from hpcai.reduce import advice as advice
+from hpcai.reduce import robust as robust
 from hpcai.reduce import verify as verify
 from hpcai.reduce.advice import Prediction as Prediction
 from hpcai.reduce.advice import best as best
@@ -35,7 +36,6 @@ from hpcai.reduce.overlap import HANDOVER_S as HANDOVER_S
 from hpcai.reduce.overlap import ThreadWork as ThreadWork
 from hpcai.reduce.overlap import exposed_s as exposed_s
 from hpcai.reduce.reducers import codec_table as codec_table
-from hpcai.reduce.reducers import robust as robust
 from hpcai.reduce.reducers.by_node import move_outside as move_outside
 from hpcai.reduce.reducers.codec_table import CHOICES as CHOICES
 from hpcai.reduce.reducers.codec_table import CODECS as CODECS
@@ -68,7 +68,7 @@ from hpcai.reduce.reducers.reproducible import exponent_of as exponent_of
 from hpcai.reduce.reducers.reproducible import largest_magnitude as largest_magnitude
 from hpcai.reduce.reducers.reproducible import reproducible as reproducible
 from hpcai.reduce.reducers.reproducible import unit_for as unit_for
-from hpcai.reduce.reducers.robust import RULES as RULES
+from hpcai.reduce.robust import RULES as RULES
 from hpcai.reduce.verify import Fault as Fault
 from hpcai.reduce.verify import digest as digest
 

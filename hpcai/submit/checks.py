@@ -16,7 +16,6 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from hpcai import released
 from hpcai.comm import asks_help, rank_failure
 from hpcai.common import program_files, torch_options
 from hpcai.common.commands import COMMANDS, module_of
@@ -188,9 +187,7 @@ def program_name(command: Sequence[str]) -> str:
             )
         package, _, name = module.partition(".")
         commands = [entry.name for entry in pkgutil.iter_modules([str(PACKAGE_DIR)])]
-        # A module that has moved still runs under its released name.
-        is_known = name.partition(".")[0] in commands or module in released.MOVED
-        if package == "hpcai" and name and not is_known:
+        if package == "hpcai" and name and name.partition(".")[0] not in commands:
             hint = did_you_mean(name, commands)
             raise UsageError(f"expected a command of hpcai after -m, got {module}{hint}")
         return module

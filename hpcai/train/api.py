@@ -29,7 +29,7 @@ from hpcai.data.in_memory.rank_rows import require_no_shards
 from hpcai.errors import CheckpointError, HpcaiError, RankFailed, StallError, UsageError
 from hpcai.monitor import Sink, event, functions
 from hpcai.nn import quantized, untrained
-from hpcai.nn.external import is_external
+from hpcai.nn.external_model import is_external
 from hpcai.nn.models import Model
 from hpcai.parallel.predictor import Predictor
 from hpcai.train import loop

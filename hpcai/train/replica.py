@@ -18,7 +18,7 @@ from hpcai.common.integers import ceil_div
 from hpcai.common.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.nn import models, untrained
-from hpcai.nn.external import is_external
+from hpcai.nn.external_model import is_external
 from hpcai.nn.layers import Params
 from hpcai.nn.models import Model
 from hpcai.ops import blas, threads

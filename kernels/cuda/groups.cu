@@ -72,7 +72,7 @@ HPCAI_TILE std::int64_t key_of(double gain) {
     return key;
 }
 
-// As `_widths` of compress/dynamiq.py, for `count` tiles from `first` on. A thread has four
+// As `_widths` of compress/dynamiq_codec.py, for `count` tiles from `first` on. A thread has four
 // neighboring tiles.
 HPCAI_TILE void choose_widths(const Fields& fields, long first, int count,
                               const double (&gains)[kGains]) {

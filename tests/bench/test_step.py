@@ -7,7 +7,7 @@ from bench.harness import cores
 from bench.training import step_limit
 from hpcai import nn
 from hpcai.comm import threads
-from hpcai.nn.gpt import Shape, gpt
+from hpcai.nn.gpt_model import Shape, gpt
 
 
 def test_operations_equal_a_count_by_hand():

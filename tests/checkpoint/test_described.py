@@ -8,7 +8,7 @@ from hpcai.checkpoint import finding, weights
 from hpcai.checkpoint.described import ModelInputs, RunMetadata, StoredAdapters, StoredModel
 from hpcai.errors import UsageError
 from hpcai.nn import models
-from hpcai.nn.gpt import Shape, describe, gpt
+from hpcai.nn.gpt_model import Shape, describe, gpt
 from hpcai.tools.export import pretrained
 from hpcai.tools.inference import splitting
 from hpcai.tools.inference.engine import Engine

@@ -7,7 +7,7 @@ import pytest
 
 from hpcai import compress
 from hpcai.compress import codec, quantize, top_k
-from hpcai.compress.random_k import BLOCK, random_k
+from hpcai.compress.random_k_codec import BLOCK, random_k
 from tests.support.compress.codecs import CODECS
 from tests.support.guarded import assert_checked
 

@@ -10,7 +10,7 @@ import pytest
 from hpcai.comm import threads
 from hpcai.compress import quantize, random_k
 from hpcai.compress.codec import Codec, add_decoded, encode_with_feedback, payload_bytes
-from hpcai.compress.top_k import largest, top_k
+from hpcai.compress.top_k_codec import largest, top_k
 from hpcai.ops import native
 from tests.support import device
 from tests.support.compress.codecs import CODECS

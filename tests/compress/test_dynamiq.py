@@ -9,7 +9,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.compress import quantize
-from hpcai.compress.dynamiq import BITS, _widths, dynamiq
+from hpcai.compress.dynamiq_codec import BITS, _widths, dynamiq
 from hpcai.errors import UsageError
 from hpcai.reduce.reducers.codec_table import by_name, codec_by_name
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from hpcai import ops
-from hpcai.compress.top_k import SAMPLE_SIZE, _candidates, largest
+from hpcai.compress.top_k_codec import SAMPLE_SIZE, _candidates, largest
 
 
 @pytest.mark.parametrize("n, k", [(1001, 50), (4001, 1000), (100_003, 1000)])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from hpcai.compress.dynamiq import SPAN, dynamiq
+from hpcai.compress.dynamiq_codec import SPAN, dynamiq
 from hpcai.reduce.reducers import by_node
 from tests.support import device
 from tests.support.ops.blocks import values

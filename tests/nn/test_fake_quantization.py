@@ -9,7 +9,7 @@ from hpcai.common import arena
 from hpcai.common.xp import int4
 from hpcai.errors import UsageError
 from hpcai.nn import fake_quantization, models, quantized
-from hpcai.nn.gpt import Shape, gpt
+from hpcai.nn.gpt_model import Shape, gpt
 from hpcai.nn.quantized import Form
 from hpcai.nn.sequence import BatchPosition
 from hpcai.parallel import tensor

@@ -10,7 +10,7 @@ from hpcai.checkpoint import weights
 from hpcai.common import arena
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import models
-from hpcai.nn.llama import LlamaShape, describe, llama
+from hpcai.nn.llama_model import LlamaShape, describe, llama
 from hpcai.nn.rotary import rotary
 from hpcai.ops.reference import gated as reference
 from hpcai.tools.inference.engine import Engine, GenerationRequest

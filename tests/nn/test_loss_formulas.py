@@ -9,7 +9,7 @@ import hpcai
 from hpcai import nn
 from hpcai.nn import teacher
 from hpcai.nn.fake_quantization import Ranges
-from hpcai.nn.gpt import Shape, gpt
+from hpcai.nn.gpt_model import Shape, gpt
 
 RNG = np.random.default_rng(0)
 Y = RNG.normal(size=(5, 4)) * 2

@@ -12,8 +12,8 @@ from hpcai.common import arena
 from hpcai.errors import UsageError
 from hpcai.nn import clipping, models, per_sample, rounding, sparse
 from hpcai.nn.clipping import OuterProducts
-from hpcai.nn.gpt import Shape, gpt
-from hpcai.nn.llama import LlamaShape, llama
+from hpcai.nn.gpt_model import Shape, gpt
+from hpcai.nn.llama_model import LlamaShape, llama
 from hpcai.nn.split import UNSPLIT
 from tests.support.nn.per_sample import ALL_SETTINGS, backward, clipped, one_by_one
 

@@ -7,7 +7,7 @@ import pytest
 
 from hpcai.errors import UsageError
 from hpcai.nn import losses, memory, models, sequence
-from hpcai.nn.gpt import Shape, check, gpt
+from hpcai.nn.gpt_model import Shape, check, gpt
 from hpcai.nn.layers import Parameter, matmul
 from tests.support import device
 

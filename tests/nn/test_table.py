@@ -10,7 +10,7 @@ from hpcai.comm import threads
 from hpcai.common.choices import Choice
 from hpcai.nn import table
 from hpcai.tools.export.__main__ import main, state_dict
-from hpcai.tools.shrink.smaller import smaller
+from hpcai.tools.shrink.shrinking import smaller
 
 
 def wide_kernel(inputs, outputs, loss, split, seed, channels, image_channels, hidden_width):

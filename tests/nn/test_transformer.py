@@ -17,8 +17,8 @@ from hpcai.checkpoint.pretrained import reader
 from hpcai.checkpoint.pretrained.config import ModelConfig
 from hpcai.errors import UsageError
 from hpcai.nn import models
-from hpcai.nn.gpt import Shape, gpt
-from hpcai.nn.llama import LlamaShape, llama
+from hpcai.nn.gpt_model import Shape, gpt
+from hpcai.nn.llama_model import LlamaShape, llama
 from hpcai.nn.table import LANGUAGE, ModelSpec
 from hpcai.nn.transformer import Architecture, Transformer, merged_architecture
 from hpcai.train.options.options import Options

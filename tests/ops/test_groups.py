@@ -5,7 +5,7 @@ widths are refused.
 import numpy as np
 import pytest
 
-from hpcai.compress.dynamiq import dynamiq
+from hpcai.compress.dynamiq_codec import dynamiq
 from hpcai.ops import groups, native
 from tests.support import device
 from tests.support.ops.lossless import KINDS, SIZES, values

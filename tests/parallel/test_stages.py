@@ -5,7 +5,7 @@ import pytest
 
 from hpcai.errors import UsageError
 from hpcai.nn import models
-from hpcai.nn.gpt import Shape, gpt
+from hpcai.nn.gpt_model import Shape, gpt
 from hpcai.parallel import stages
 
 

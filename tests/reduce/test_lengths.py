@@ -6,9 +6,8 @@ import pytest
 from hpcai.comm import threads
 from hpcai.compress import quantize
 from hpcai.errors import RankMismatch
-from hpcai.reduce import verify
+from hpcai.reduce import robust, verify
 from hpcai.reduce.buckets.counting import Counting
-from hpcai.reduce.reducers import robust
 from hpcai.reduce.reducers.codec_table import by_name
 from hpcai.reduce.reducers.combine import by_gather, by_scatter
 

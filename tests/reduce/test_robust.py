@@ -12,7 +12,7 @@ from bench.training import robust as bench
 from hpcai.comm import threads
 from hpcai.data import sources
 from hpcai.errors import UsageError
-from hpcai.reduce.reducers import robust
+from hpcai.reduce import robust
 
 NAMES = ["clip", "clip:1.5", "centered", "centered:0.7", "median", "trimmed:1"]
 

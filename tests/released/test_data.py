@@ -18,7 +18,7 @@ from hpcai.tools.registry.folder import Registry
 from hpcai.tools.registry.verifying import verified
 from hpcai.tools.report.__main__ import main as report
 from hpcai.tools.serve import loading
-from hpcai.tools.shrink.smaller import smaller
+from hpcai.tools.shrink.shrinking import smaller
 from hpcai.train.options import parser
 from tests.released import runs
 from tests.support.train.loop import train

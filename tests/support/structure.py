@@ -15,7 +15,7 @@ Modules = dict[str, ast.Module]
 """Syntax trees by dotted module name; a package is named `package.__init__`."""
 
 TIERS = {
-    "core": ("errors released", "common", "ops monitor", "comm compress", "reduce"),
+    "core": ("errors", "common", "ops monitor", "comm compress", "reduce"),
     "training": ("nn optim", "checkpoint", "run data parallel", "strategies embeddings", "train"),
     "bridges": ("torch coupling",),
     "tools for a cluster": ("stage", "submit doctor", "bench __main__"),
@@ -73,6 +73,8 @@ def imports(modules: Modules, statements: list[ast.stmt] | list[ast.AST]) -> Ite
 def package_of(module: str) -> str:
     """Return a module's name in LAYERS."""
     _, package, *inner = module.split(".")
+    if f"tools.{package}" in LAYERS:  # a tool's public path, such as hpcai/registry.py
+        return f"tools.{package}"
     return f"tools.{inner[0]}" if package == "tools" and inner != ["__init__"] else package
 
 

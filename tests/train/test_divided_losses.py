@@ -7,7 +7,7 @@ import pytest
 
 from hpcai import nn
 from hpcai.errors import UsageError
-from hpcai.nn.external import of_object
+from hpcai.nn.external_model import of_object
 from tests.support.train.divided_losses import (
     CLASS_WEIGHTS,
     MASKED,

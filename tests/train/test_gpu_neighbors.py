@@ -10,7 +10,7 @@ from hpcai import nn
 from hpcai.comm import threads
 from hpcai.embeddings.tables import Embeddings
 from hpcai.nn.metrics import MetricAccumulator
-from hpcai.reduce.reducers import robust
+from hpcai.reduce import robust
 from hpcai.reduce.reducers.codec_table import by_name
 from hpcai.reduce.verify import Verified
 from hpcai.tools.registry import changes

@@ -37,8 +37,6 @@ from hpcai.common.xp import namespace
 T = TypeVar("T")
 
 COMM = os.path.join(PACKAGE_DIR, "comm") + os.sep
-_WITHIN_CALL = (COMM, os.path.join(PACKAGE_DIR, "released.py"))
-"""The files whose frames belong to a call. released.py wraps functions with renamed keywords."""
 
 _OF_TORCH = ("hpcai.torch.", "torch.distributed.", "contextlib")
 """The modules between a PyTorch program and the communicator."""
@@ -246,7 +244,7 @@ def current(stack: Stack, family: list[Any]) -> ActiveCall | None:
     transport: Any = None
     # Only the innermost run of hpcai's frames counts. If other code runs within a call, such as a
     # finalizer, the thread is in that code and is not waiting.
-    within = list(itertools.takewhile(lambda f: f.code.co_filename.startswith(_WITHIN_CALL), stack))
+    within = list(itertools.takewhile(lambda f: f.code.co_filename.startswith(COMM), stack))
     callers = stack[len(within) :]
     for frame in within:
         code = frame.code

@@ -15,7 +15,7 @@ import numpy as np
 from hpcai import ops
 from hpcai.common.packing import END
 from hpcai.common.xp import Array, accumulation_dtype, to_host
-from hpcai.compress.top_k import largest
+from hpcai.compress.top_k_codec import largest
 from hpcai.data import source
 from hpcai.doctor.selfcheck import adapters, table
 from hpcai.doctor.selfcheck.comparison import ROUNDING, Case, differences

@@ -16,8 +16,8 @@ from hpcai.common.choices import NO_MODEL_PARALLELISM, OFF, Choice, because
 from hpcai.common.text import did_you_mean
 from hpcai.compress import cast, quantize, random_k, sign, top_k
 from hpcai.compress.codec import Codec
-from hpcai.compress.dynamiq import BITS as DYNAMIQ_BITS
-from hpcai.compress.dynamiq import DEFAULT_BITS, dynamiq
+from hpcai.compress.dynamiq_codec import BITS as DYNAMIQ_BITS
+from hpcai.compress.dynamiq_codec import DEFAULT_BITS, dynamiq
 from hpcai.errors import UsageError
 from hpcai.ops.wire import FORMATS, STOCHASTIC
 from hpcai.reduce.reducers.combine import (

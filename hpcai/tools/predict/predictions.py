@@ -18,7 +18,7 @@ from hpcai.data.dataset import empty_dataset, merged_unseen
 from hpcai.data.encoding.spec import DataSpec
 from hpcai.data.in_memory.rank_rows import require_same
 from hpcai.errors import DataError, HpcaiError, UsageError
-from hpcai.nn.external import called_with, is_module, of_object
+from hpcai.nn.external_model import called_with, is_module, of_object
 from hpcai.nn.models import Model
 from hpcai.ops import blas, products
 from hpcai.parallel import mesh as meshes

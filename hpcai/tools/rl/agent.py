@@ -9,7 +9,7 @@ import numpy as np
 from hpcai.common import arena
 from hpcai.common.text import counted
 from hpcai.common.xp import Array
-from hpcai.nn.external import is_module
+from hpcai.nn.external_model import is_module
 from hpcai.tools.rl import spaces, stored_spaces
 from hpcai.tools.rl.fixed import FixedArrays
 from hpcai.tools.rl.networks import network

@@ -16,7 +16,7 @@ from hpcai.common.text import one_line, short_repr
 from hpcai.common.xp import Array
 from hpcai.errors import UsageError
 from hpcai.nn import layers, losses, models
-from hpcai.nn.external import is_external, is_module
+from hpcai.nn.external_model import is_external, is_module
 from hpcai.nn.layers import Layer, Parameter, Params
 
 MAX_WIDTH = 1 << 14

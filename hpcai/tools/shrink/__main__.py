@@ -20,7 +20,7 @@ from hpcai.common.arguments import Parser, local_path
 from hpcai.common.options import REQUIRED, option, positional
 from hpcai.nn.metrics import format_regression
 from hpcai.tools.shrink.methods import METHODS, OPTIONS
-from hpcai.tools.shrink.smaller import Stage, smaller
+from hpcai.tools.shrink.shrinking import Stage, smaller
 from hpcai.train.options.help import help_suffix
 
 PROGRAM = "hpcai.shrink"

@@ -21,7 +21,7 @@ from hpcai.common.text import name_list
 from hpcai.common.xp import Array
 from hpcai.errors import UsageError
 from hpcai.nn import untrained
-from hpcai.nn.external import Functions, external, require_sum
+from hpcai.nn.external_model import Functions, external, require_sum
 from hpcai.nn.losses import targets_in
 from hpcai.nn.models import Model
 from hpcai.nn.per_sample import EXTERNAL

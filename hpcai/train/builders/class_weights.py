@@ -16,7 +16,7 @@ from hpcai.data.dataset import Dataset
 from hpcai.data.safe_files import printable
 from hpcai.errors import DataError, UsageError
 from hpcai.nn import losses
-from hpcai.nn.external import is_external
+from hpcai.nn.external_model import is_external
 from hpcai.nn.models import Model
 
 COUNT_BATCH = 1024

@@ -35,7 +35,14 @@ from hpcai.data.in_memory.arrays import from_samples, is_table, user_dataset
 from hpcai.data.options import DataOptions
 from hpcai.data.validation import Validation, split
 from hpcai.errors import UsageError
-from hpcai.nn.external import TOLERANCE, called_with, difference, is_external, is_module, of_object
+from hpcai.nn.external_model import (
+    TOLERANCE,
+    called_with,
+    difference,
+    is_external,
+    is_module,
+    of_object,
+)
 from hpcai.nn.layers import Cache, Layer, Params, write_gradients
 from hpcai.nn.models import Model, caches, forward
 from hpcai.ops.signature import is_array

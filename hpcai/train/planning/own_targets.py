@@ -22,7 +22,7 @@ from hpcai.data.encoding.channels import channels_in, outputs_in
 from hpcai.data.encoding.preprocessing import UNSCALED, array_scale, label_columns
 from hpcai.data.encoding.spec import DataSpec, scale_fields
 from hpcai.nn import models
-from hpcai.nn.external import is_external
+from hpcai.nn.external_model import is_external
 from hpcai.nn.models import Model
 from hpcai.parallel.predictor import Predictor
 from hpcai.train.builders import device, parts

@@ -18,8 +18,8 @@ from hpcai.common.text import counted, duration
 from hpcai.common.xp import Array, namespace
 from hpcai.data.dataset import Dataset
 from hpcai.errors import NonFiniteError, UsageError
-from hpcai.nn.gpt import gpt
-from hpcai.nn.llama import llama
+from hpcai.nn.gpt_model import gpt
+from hpcai.nn.llama_model import llama
 from hpcai.nn.table import LANGUAGE, ModelSpec
 from hpcai.ops.gpu import device
 from hpcai.strategies.named import synchronous_equivalent

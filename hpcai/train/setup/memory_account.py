@@ -20,7 +20,7 @@ from hpcai.common.integers import ceil_div, round_up
 from hpcai.common.log import advisory
 from hpcai.data.dataset import Dataset
 from hpcai.nn import models
-from hpcai.nn.external import is_external
+from hpcai.nn.external_model import is_external
 from hpcai.nn.models import Model
 from hpcai.nn.split import UNSPLIT
 from hpcai.nn.table import LANGUAGE

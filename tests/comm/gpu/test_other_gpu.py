@@ -13,7 +13,7 @@ from hpcai.comm.watchdog.background import Background
 from hpcai.common.xp import gpu_of, namespace
 from hpcai.compress import cast, codec
 from hpcai.compress.blockwise import blockwise
-from hpcai.compress.top_k import top_k
+from hpcai.compress.top_k_codec import top_k
 from hpcai.optim import clip
 from hpcai.reduce.reducers.codec_table import by_name
 from hpcai.run import exchange

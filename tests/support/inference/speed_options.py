@@ -7,7 +7,7 @@ import numpy as np
 from bench.tools import random_gpt
 from hpcai.comm import threads
 from hpcai.nn import models
-from hpcai.nn.llama import LlamaShape, llama
+from hpcai.nn.llama_model import LlamaShape, llama
 from hpcai.parallel import mesh as meshes
 from hpcai.parallel import tensor
 from hpcai.parallel.stages import divide

@@ -23,7 +23,7 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         "def fp8(stochastic: bool = False, seed: int = 1) -> Codec:",
     ): _SEED,
     (
-        "hpcai/compress/random_k.py",
+        "hpcai/compress/random_k_codec.py",
         "def random_k(ratio: float, seed: int = 0) -> Codec:",
         "def random_k(ratio: float, seed: int = 1) -> Codec:",
     ): _SEED,
@@ -43,17 +43,17 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         "_GROUP = 1 << 21",
     ): "how much is done at a time",
     (
-        "hpcai/compress/top_k.py",
+        "hpcai/compress/top_k_codec.py",
         "kth = sample.size - 1 - int(target_fraction * sample.size)",
         "kth = sample.size + 1 - int(target_fraction * sample.size)",
     ): "another threshold to begin with: what is chosen is the same",
     (
-        "hpcai/compress/top_k.py",
+        "hpcai/compress/top_k_codec.py",
         "while target_fraction < 0.5:",
         "while target_fraction <= 0.5:",
     ): "one more try before all elements are taken: what is chosen is the same",
     (
-        "hpcai/compress/top_k.py",
+        "hpcai/compress/top_k_codec.py",
         "return lines[:: max(1, len(lines) * CACHE_LINE_ELEMENTS // SAMPLE_SIZE)].reshape(-1)",
         "return lines[:: max(1, len(lines) / CACHE_LINE_ELEMENTS // SAMPLE_SIZE)].reshape(-1)",
     ): "a sample of another size",

@@ -16,7 +16,7 @@ from hpcai.tools.export.gpt2 import bytes_tokenizer
 from hpcai.tools.inference.engine import Engine, GenerationRequest
 from hpcai.tools.inference.grammar import JsonGrammars
 from hpcai.tools.inference.model import restore
-from hpcai.tools.shrink.smaller import smaller
+from hpcai.tools.shrink.shrinking import smaller
 from tests.support.checkpoint.pretrained_folders import folder_of
 
 tokenizers = pytest.importorskip("tokenizers")

@@ -11,7 +11,7 @@ import pytest
 
 from bench.tools import random_gpt
 from hpcai.errors import UsageError
-from hpcai.nn.gpt import Shape
+from hpcai.nn.gpt_model import Shape
 from hpcai.tools.inference.engine import Engine, GenerationRequest
 from tests.support.inference.engine import CONTEXT, answers, requests, scores
 from tests.support.serve import trained
@@ -234,18 +234,11 @@ def test_top_p_0_takes_the_likeliest_token():
     assert actual == expected
 
 
-def test_each_released_path_has_outputs_of_its_own_length():
-    with pytest.warns(DeprecationWarning, match="is now"):
-        from hpcai.serve.engine import Engine as ShortEngine
-    outputs = []
-    for kind in (Engine, ShortEngine):
-        engine = kind(random_gpt.restored(), slots=2)
-        engine.submit(7, GenerationRequest((1, 2), 1, top_logprobs=1))
-        outputs += engine.step()
-    (id, token, ended, logprob, likeliest, message), short = outputs
+def test_an_output_has_the_token_and_the_likeliest_ones():
+    engine = Engine(random_gpt.restored(), slots=2)
+    engine.submit(7, GenerationRequest((1, 2), 1, top_logprobs=1))
+    [(id, token, ended, logprob, likeliest, _)] = engine.step()
     assert (id, ended, likeliest) == (7, "length", ((token, logprob),))
-    assert short == (id, token, ended, logprob)
-    assert (short.token, short.likeliest, short.message) == (token, likeliest, message)
 
 
 def test_other_models_are_refused():

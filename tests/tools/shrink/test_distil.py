@@ -13,7 +13,7 @@ from hpcai import run_threads
 from hpcai.checkpoint import weights
 from hpcai.errors import CheckpointError, Preempted, UsageError
 from hpcai.tools.shrink import distil
-from hpcai.tools.shrink.smaller import smaller
+from hpcai.tools.shrink.shrinking import smaller
 from tests.support.serve.trained import trained
 
 

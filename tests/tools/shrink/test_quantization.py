@@ -12,7 +12,7 @@ from hpcai.errors import CheckpointError, DataError, NonFiniteError, UsageError
 from hpcai.tools.inference import scores
 from hpcai.tools.inference.engine import Engine, GenerationRequest
 from hpcai.tools.inference.model import restore
-from hpcai.tools.shrink.smaller import smaller
+from hpcai.tools.shrink.shrinking import smaller
 from tests.support.serve.trained import GPT, on_mesh, text, trained
 
 MODELS = {"mlp": {"hidden": (64, 32)}, "cnn": {"channels": (8, 16)}, "softmax": {}}

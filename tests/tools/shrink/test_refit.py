@@ -11,7 +11,7 @@ from hpcai.errors import NonFiniteError
 from hpcai.tools.inference.model import restore
 from hpcai.tools.inference.scores import scores
 from hpcai.tools.shrink import refit
-from hpcai.tools.shrink.smaller import smaller
+from hpcai.tools.shrink.shrinking import smaller
 from tests.support.serve.trained import trained
 
 LEFT = np.array([0, 2, 3, 6, 7])

@@ -8,7 +8,7 @@ import pytest
 import hpcai
 from hpcai.checkpoint import weights
 from hpcai.tools.shrink.__main__ import main
-from hpcai.tools.shrink.smaller import smaller
+from hpcai.tools.shrink.shrinking import smaller
 from tests.support.registry.checkpoints import IDENTITY, INPUTS
 
 SIZES = (6, 160, 12, 3)

@@ -9,7 +9,7 @@ import hpcai
 from hpcai import run_threads
 from hpcai.checkpoint import weights
 from hpcai.errors import NonFiniteError, UsageError
-from hpcai.tools.shrink.smaller import smaller
+from hpcai.tools.shrink.shrinking import smaller
 from tests.support.serve.trained import points, trained
 
 

@@ -11,7 +11,7 @@ from hpcai.errors import UsageError
 from hpcai.tools.predict.predictions import predictions
 from hpcai.tools.shrink import methods, refit
 from hpcai.tools.shrink.__main__ import main
-from hpcai.tools.shrink.smaller import smaller
+from hpcai.tools.shrink.shrinking import smaller
 from tests.support.predict.predictions import PRICE, sparse, table
 from tests.support.serve.trained import GPT, points, text, trained
 

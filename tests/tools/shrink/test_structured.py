@@ -13,7 +13,7 @@ from hpcai.errors import UsageError
 from hpcai.tools.inference.engine import Engine, GenerationRequest
 from hpcai.tools.inference.model import restore
 from hpcai.tools.inference.scores import scores
-from hpcai.tools.shrink.smaller import smaller
+from hpcai.tools.shrink.shrinking import smaller
 from tests.support.serve.trained import GPT, on_mesh, points, text, trained
 
 RNG = np.random.default_rng(0)

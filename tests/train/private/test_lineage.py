@@ -15,7 +15,7 @@ from hpcai.tools.export.__main__ import FORMATS
 from hpcai.tools.export.__main__ import main as export
 from hpcai.tools.registry import copying
 from hpcai.tools.shrink.methods import METHODS
-from hpcai.tools.shrink.smaller import smaller
+from hpcai.tools.shrink.shrinking import smaller
 from hpcai.train.optional.private import accounting
 from tests.support.train.models import tiny
 from tests.support.train.runs import NOISE, fit

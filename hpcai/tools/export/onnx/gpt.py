@@ -101,7 +101,7 @@ def _window(graph: Graph, tokens: str, keys: str | None) -> Window:
 
 
 class _Gpt:
-    """The layers of nn/gpt.py as nodes."""
+    """The layers of nn/gpt_model.py as nodes."""
 
     def __init__(self, graph: Graph, weights: Weights):
         self.graph = graph

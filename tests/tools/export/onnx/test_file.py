@@ -14,7 +14,7 @@ from hpcai.tools.export.__main__ import main
 from hpcai.tools.inference.columns import input_reader
 from hpcai.tools.inference.model import restore
 from hpcai.tools.inference.scores import predictions, scores
-from hpcai.tools.shrink.smaller import smaller
+from hpcai.tools.shrink.shrinking import smaller
 from tests.support.serve.trained import GPT, points, text, trained
 
 onnx = pytest.importorskip("onnx")

@@ -7,7 +7,7 @@ from hpcai.checkpoint import weights
 from hpcai.tools.inference.model import restore
 from hpcai.tools.inference.scores import scores
 from hpcai.tools.predict.predictions import predictions
-from hpcai.tools.shrink.smaller import smaller
+from hpcai.tools.shrink.shrinking import smaller
 from tests.support.serve.trained import trained
 
 pytest.importorskip("onnx")

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from hpcai.nn import grouped, layers
-from hpcai.nn.gpt import TransformerLayers
+from hpcai.nn.gpt_model import TransformerLayers
 from hpcai.nn.layers import Layer
 from hpcai.nn.models import Model, sequential
 from hpcai.nn.rotary import rotary

@@ -1,0 +1,8 @@
+"""The public path of the command `hpcai generate`, whose code is in tools/."""
+
+import sys
+
+from hpcai.tools.generate import main
+
+if __name__ == "__main__":
+    sys.exit(main())

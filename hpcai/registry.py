@@ -1,0 +1,11 @@
+"""The public path of tools/registry, and of the command `hpcai registry`."""
+
+import sys
+
+from hpcai.tools.registry import *  # noqa: F403
+from hpcai.tools.registry import __all__ as __all__
+
+if __name__ == "__main__":
+    from hpcai.tools.registry.__main__ import main
+
+    sys.exit(main())

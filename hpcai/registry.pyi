@@ -1,3 +1,0 @@
-# For type checkers. At run time released.py maps this public path to the package below.
-
-from hpcai.tools.registry import *  # noqa: F403

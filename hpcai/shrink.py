@@ -1,0 +1,11 @@
+"""The public path of tools/shrink, and of the command `hpcai shrink`."""
+
+import sys
+
+from hpcai.tools.shrink import *  # noqa: F403
+from hpcai.tools.shrink import __all__ as __all__
+
+if __name__ == "__main__":
+    from hpcai.tools.shrink.__main__ import main
+
+    sys.exit(main())
