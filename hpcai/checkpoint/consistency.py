@@ -6,8 +6,6 @@ grows like that of sorting the manifest's entries.
 
 from __future__ import annotations
 
-import base64
-import zlib
 from collections import Counter
 from collections.abc import Sequence
 from itertools import groupby
@@ -124,7 +122,8 @@ def check_shards(manifest: Manifest) -> None:
         count = prod(fields.get("shape") or manifest.meta.get("inputs", {}).get("shape", ()))
         elements = sum(span.elements for span in spans.get((0, name), ()))
         expected = count, "int8" if key == "mask" else "float32"
-        if fields[key].startswith(cells.PREFIX) and (elements, dtypes.get(name)) != expected:
+        has_values = isinstance(fields[key], cells.CellArray)
+        if not has_values and (elements, dtypes.get(name)) != expected:
             raise SchemaError(f"do not have a value for each cell in {name}", "shards")
     if manifest.kind == "state":
         index_offset = manifest.meta["state"]["index"]
@@ -230,17 +229,6 @@ def _check_scales(field: str, fields: dict[str, Any]) -> None:
     fits = broadcasts or prod(dims) in (1, prod(shape))
     if not fits or prod(dims) != len(fields.get("scales", ())):
         raise SchemaError("does not fit the scales and the shape", f"{field}.scale_shape")
-    for key, nbytes in (("cell_means", 4 * prod(shape)), ("mask", prod(shape))):
-        is_inline = key in fields and not fields[key].startswith(cells.PREFIX)
-        if is_inline and _unpacked_size(fields[key], nbytes + 1) != nbytes:
-            raise SchemaError("does not have a value for each cell", f"{field}.{key}")
-
-
-def _unpacked_size(text: str, limit: int) -> int | None:
-    try:
-        return len(zlib.decompressobj().decompress(base64.b64decode(text), limit))
-    except (ValueError, OverflowError, zlib.error):
-        return None
 
 
 def _parameter_shapes(parameters: list[Any]) -> dict[str, list[int]]:

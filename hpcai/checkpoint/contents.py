@@ -70,7 +70,7 @@ class ArraySpan(NamedTuple):
 class Shard(NamedTuple):
     """A file of a checkpoint.
 
-    `runs` is set only in formats 2 to 5, whose manifests list them; else the header has them.
+    `runs` is set only if the manifest lists them (see migration.py); else the header has them.
     """
 
     file: str

@@ -1,7 +1,6 @@
 """Typed views of a manifest's `meta`: the model, its inputs and adapters, and the run that made it.
 
-manifest.schema.json has checked the fields. Fields that old checkpoints lack get their defaults
-here.
+manifest.schema.json has checked the fields. Optional ones get their defaults here.
 """
 
 from __future__ import annotations
@@ -79,8 +78,7 @@ class StoredModel:
     Attributes:
         name: the value of --model, or the name of the user's own model.
         dtype: the value of --dtype.
-        inputs: the defaults if the manifest has none; data/encoding/old_checkpoints.py then finds
-            out the rest.
+        inputs: the defaults if the manifest has none; `data.migration.complete_manifest` adds them.
         quantized: "int8" or "int4" if the weights are quantized, else "".
         group: how many levels of int4 share a scale; 0 in other models.
         trained_quantized: the value of --quantize in training, else "".

@@ -11,10 +11,8 @@ checksums of all runs.
 
 from __future__ import annotations
 
-import base64
 import errno
 import functools
-import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -93,13 +91,9 @@ class CheckpointReader:
                 self._spans.setdefault((span.layout, span.array), []).append((shard, span))
         self._runs: dict[str, dict[tuple[int, str], list[StoredRun]]] = {}
         for array, fields, key in cells.places(self.meta.get("encoding")):
-            if fields[key].startswith(cells.PREFIX):
+            if not isinstance(fields[key], cells.CellArray):  # else it has its values already
                 fields[key] = cells.CellArray(fields[key])
                 fields[key].source = functools.partial(self.read_full, array, 0)
-            else:
-                content = zlib.decompress(base64.b64decode(fields[key]))
-                dtype = np.int8 if key == "mask" else "<f4"
-                fields[key] = cells.CellArray.of(np.frombuffer(content, dtype))
         self.base: CheckpointReader | None = None
         """The base model of a LoRA run, once `adapters.base_of` has checked it.
 
@@ -241,7 +235,13 @@ class CheckpointReader:
     ) -> None:
         """Fill these slices of `into`, which has the layout `target`, with the stored `array`.
 
-        `partial` and `like` are as in the module's function `fill`. Raises: BrokenCheckpoint.
+        If a writer's layout equals `target`, its bytes are copied, including the padding between
+        arrays. Otherwise each array is copied box by box, and the padding of `into` is unchanged.
+
+        Args:
+            partial: elements that the checkpoint lacks are not an error.
+            like: the layout to prefer if several equal `target`.
+        Raises: BrokenCheckpoint.
         """
         same_layout = self.same_layout(target, like)
         if same_layout is not None:
@@ -336,14 +336,14 @@ class CheckpointReader:
 
     def _read_header(self, shard: Shard) -> Sequence[StoredRun]:
         """Return the runs in a shard's header, checked against its checksum and the manifest."""
-        from hpcai.checkpoint import rank_shards
-
         raw = self._read_bytes(shard.file, 0, shard.header_bytes)
         if checksum(raw) != shard.header_checksum:
             raise self._broken(f"{shard.file} differs from its checksum")
         mismatch = self._broken(f"{shard.file} has a header that differs from {MANIFEST}")
         if shard.runs:
-            if not rank_shards.is_header(raw, shard.runs):
+            from hpcai.checkpoint import migration
+
+            if not migration.is_rank_header(raw, shard.runs):
                 raise mismatch
             return shard.runs
         try:
@@ -457,26 +457,6 @@ def is_complete(place: Store, name: str) -> bool:
     except BrokenCheckpoint:
         return False
     return True
-
-
-def fill(
-    into: Array,
-    array: str,
-    target: FlatLayout,
-    slices: Sequence[slice],
-    source: CheckpointReader,
-    partial: bool = False,
-    like: int = 0,
-) -> None:
-    """Fill these slices of `into`, which has the layout `target`, from a checkpoint of any layout.
-
-    If a writer's layout equals `target`, its bytes are copied, including the padding between
-    arrays; `like` is the layout to prefer if several are equal. Otherwise each array is copied box
-    by box, and the padding of `into` is unchanged. With `partial`, elements that the checkpoint
-    lacks are not an error.
-    Raises: BrokenCheckpoint.
-    """
-    source.fill(into, array, target, slices, partial, like)
 
 
 def digest(path: str) -> str:

@@ -21,11 +21,11 @@ from hpcai.checkpoint.shards import checksum
 from hpcai.common.text import counted
 from hpcai.errors import CheckpointError
 
-FORMAT = 9
+FORMAT = 10
 """The format that this version writes."""
 
 OLDEST_FORMAT = 2
-"""The oldest format that it reads. rank_shards.py describes the formats before 6."""
+"""The oldest format that it reads. migration.py says how the formats differ."""
 
 MAX_BYTES = 1 << 24
 MAX_VALUES = 1_000_000
@@ -72,33 +72,15 @@ def decode(raw: bytes, name: str) -> Manifest:
         FlatLayout(size, tuple(boxes.part(*part) for part in parts))
         for size, parts in fields["layouts"]
     ]
-    if fields["format"] >= 6:
-        kind = fields["kind"]
-        shards = [_decode_shard(entry) for entry in fields["shards"]]
-    else:
-        from hpcai.checkpoint import rank_shards
+    shards = [_decode_shard(entry) for entry in fields["shards"] if "spans" in entry]
+    if fields["format"] < FORMAT:
+        from hpcai.checkpoint import migration
 
-        rank_shards.check(fields)
-        kind = rank_shards.kind_of(fields)
-        shards = [rank_shards.shard_of(entry) for entry in fields["shards"]]
-    if fields["format"] < 9:
-        _add_rules(fields["meta"], is_of_0_5=fields["format"] == 8)
-    manifest = Manifest(kind, fields["step"], fields["meta"], layouts, shards)
+        migration.upgrade(fields)
+        shards = shards or migration.rank_shards(fields)
+    manifest = Manifest(fields["kind"], fields["step"], fields["meta"], layouts, shards)
     consistency.check_shards(manifest)
     return manifest
-
-
-def _add_rules(meta: dict[str, Any], is_of_0_5: bool) -> None:
-    """Add to an older checkpoint its release's rules for the axes and missing values of arrays."""
-    release, rule = ("0.5", 2) if is_of_0_5 else ("0.4", 1)
-    encoding = meta.get("encoding") or {}
-    if "axes" in encoding:
-        encoding["axes"].setdefault("rule", rule)
-    files = encoding.get("files", {})
-    if files.get("sorted"):  # only HDF5, NetCDF and Zarr have this entry
-        files.setdefault("fills", release)
-    if "state" in meta:
-        meta["state"].setdefault("fills", release)
 
 
 def _encode_shard(shard: Shard) -> dict[str, Any]:

@@ -47,7 +47,7 @@ _TYPES = {
 """For each dtype its name in safetensors, and the bytes of an element."""
 
 
-_LENGTH_BYTES = 8
+LENGTH_BYTES = 8
 _LIST_BEGINS = b'{"__metadata__":{"runs":"'
 _NUMBER = "(0|[1-9][0-9]{0,15})"
 _LISTED_RUN = re.compile(
@@ -135,10 +135,10 @@ def header(runs: Sequence[StoredRun]) -> bytes:
     text = json.dumps(entries, separators=(",", ":")).encode()
     # Pad with spaces: to a multiple of 8 bytes, then in steps of 8 toward a whole last page.
     text += b" " * (-len(text) % 8)
-    file_bytes = _LENGTH_BYTES + len(text) + sum(run.nbytes for run in runs)
+    file_bytes = LENGTH_BYTES + len(text) + sum(run.nbytes for run in runs)
     page_padding = -file_bytes % PAGE_BYTES
     text += b" " * (page_padding // 8 * 8)
-    return len(text).to_bytes(_LENGTH_BYTES, "little") + text
+    return len(text).to_bytes(LENGTH_BYTES, "little") + text
 
 
 def read_header(raw: bytes) -> list[StoredRun]:
@@ -146,7 +146,7 @@ def read_header(raw: bytes) -> list[StoredRun]:
 
     Raises: ValueError unless `header` has made them.
     """
-    begin = _LENGTH_BYTES + len(_LIST_BEGINS)
+    begin = LENGTH_BYTES + len(_LIST_BEGINS)
     end = raw.index(b'"', begin)
     runs = []
     for text in raw[begin:end].decode("ascii").split(","):
@@ -164,13 +164,18 @@ def read_header(raw: bytes) -> list[StoredRun]:
             nonzero=None if nonzero is None else int(nonzero),
             layout=int(layout),
         )
-        size = run.stop - run.start
-        if not 0 < size * itemsize(dtype) <= MAX_RUN_BYTES or (run.nonzero or 0) > size:
+        if not has_possible_length(run):
             raise ValueError("a run of an impossible length")
         runs.append(run)
     if header(runs) != raw:
         raise ValueError("not the header of its runs")
     return with_offsets(runs, len(raw))
+
+
+def has_possible_length(run: StoredRun) -> bool:
+    """Return whether a writer can have made a run of this many elements and nonzero elements."""
+    size = run.stop - run.start
+    return 0 < size * itemsize(run.dtype) <= MAX_RUN_BYTES and (run.nonzero or 0) <= size
 
 
 def with_offsets(runs: Iterable[StoredRun], at: int) -> list[StoredRun]:

@@ -64,9 +64,7 @@ class Weights(NamedTuple):
 def _require_inputs(meta: Mapping[str, Any], path: str) -> Mapping[str, Any]:
     """Return `meta` unchanged. Raises: CheckpointError if it lacks the field "inputs"."""
     if "inputs" not in meta:
-        raise CheckpointError(
-            f"{path} is of an earlier version, which did not store the form and scale of samples"
-        )
+        raise CheckpointError(f"{path} does not state the form and scale of its samples")
     return meta
 
 
@@ -79,8 +77,8 @@ def read(
 
     Args:
         path: as for `finding.newest`.
-        completed: takes the manifest's `meta` and the path, and returns `meta` with the fields that
-            old manifests lack (data.old_checkpoints.completed). By default these are rejected.
+        completed: takes the manifest's `meta` and the path, and returns `meta` with `inputs`, as
+            data.migration.complete_manifest does. By default a manifest without them is refused.
         lazily: give stand-ins that read a parameter when it is used (see common/lazy_array.py).
     Raises: CheckpointError.
     """

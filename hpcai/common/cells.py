@@ -11,7 +11,7 @@ import xxhash
 from hpcai.common.xp import Array
 
 PREFIX = "array "
-"""Begins the text of such an array. Formats before 8 have the values there, in base64."""
+"""Begins the text of such an array."""
 
 
 class CellArray(str):

@@ -42,6 +42,7 @@ class Dataset(NamedTuple):
         features: for sparse samples, the number of features; else 0.
         bytes_a_token: the mean length of a token in the test part; 1 if tokens are bytes.
         sample_weights: (n,) f64 with the mean 1, the weight of each training sample in the loss.
+        reading: the rules by which a run has read the data (ReadingRules), which checkpoints store.
     """
 
     name: str
@@ -66,6 +67,7 @@ class Dataset(NamedTuple):
     features: int = 0
     bytes_a_token: float = 1.0
     sample_weights: Array | None = None
+    reading: dict[str, Any] | None = None
 
     def source(self, train: bool = True) -> SampleSource:
         """Return the source of the training or the test samples.

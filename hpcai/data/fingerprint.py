@@ -10,18 +10,14 @@ import xxhash
 
 from hpcai.common import progress
 from hpcai.common.xp import Array
-from hpcai.data.dataset import Dataset, map_splits
-from hpcai.data.encoding.preprocessing import parse_integer
+from hpcai.data.dataset import Dataset
 from hpcai.ops import foreign
 
 Contents = dict[str, Any]
 """Counts and digests by name, as JSON."""
 
 FILE_CHECKSUMS = "contents of files"
-"""The entry with the checksums of files that the ranks read together.
-
-Old checkpoints lack it.
-"""
+"""The entry with the checksums of files that the ranks read together. It is optional."""
 
 HASHED_BYTES = 1 << 26
 """The bytes that are hashed between two reports of progress."""
@@ -90,33 +86,6 @@ def _describe_objects(dataset: Dataset) -> Contents:
             f"first or last {split} target": _digest(target),
         }
     return fields
-
-
-def with_old_class_numbers(dataset: Dataset, meta: dict[str, Any]) -> Dataset:
-    """Adapt a data set to an old checkpoint that has classes such as 01 as numbers.
-
-    Any other checkpoint leaves the data set unchanged.
-
-    Args:
-        meta: the checkpoint's.
-    """
-    saved_label = (meta.get("encoding") or {}).get("label") or {}
-    old_values = saved_label.get("values") or []
-    label_encoding = (dataset.encoding or {}).get("label") or {}
-    names = label_encoding.get("values") or []
-    numbers = [parse_integer(name) if isinstance(name, str) else None for name in names]
-    if not old_values or old_values == names or None in numbers:
-        return dataset
-    if old_values != sorted(set(numbers)):  # type: ignore[type-var]
-        return dataset
-
-    old_class = np.array([old_values.index(number) for number in numbers])
-    dataset = map_splits(dataset, "y", old_class.take)
-    encoding = (dataset.encoding or {}) | {"label": label_encoding | {"values": old_values}}
-    if strata := encoding.get("rows", {}).get("strata"):  # one for each class
-        old_strata = [strata[numbers.index(value)] for value in old_values]
-        encoding["rows"] = encoding["rows"] | {"strata": old_strata}
-    return dataset._replace(classes=max(2, len(old_values)), encoding=encoding)
 
 
 def describe_change(then: Contents, now: Contents) -> str:

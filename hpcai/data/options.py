@@ -22,6 +22,23 @@ ADVICE = "These options read the table: "
 """Introduces the options that resolve all problems, at the end of a table's error."""
 
 
+class ReadingRules(NamedTuple):
+    """What the samples of a file depend on, besides the options. A checkpoint records them.
+
+    Attributes:
+        template_time: the time for a chat template that reads the clock, in ISO format; else empty.
+        keeps_comments: whether the rows of a table that are commented out are data.
+        verbatim_chat: see `conversations.load`.
+        only_added_tokens, with_settings: see `text.read_tokenizer`.
+    """
+
+    template_time: str = ""
+    keeps_comments: bool = False
+    verbatim_chat: bool = False
+    only_added_tokens: bool = False
+    with_settings: bool = False
+
+
 class DataOptions(NamedTuple):
     """Every source receives all options, and uses the ones that apply to its format.
 
@@ -54,8 +71,7 @@ class DataOptions(NamedTuple):
             order of columns, their kinds, scales and categories, its class numbers and its target's
             scale.
         template: turns a conversation into text; None: a plain template.
-        as_released: read conversations (see `conversations.load`) and the comments of tables as
-            old checkpoints expect.
+        keeps_comments: see ReadingRules.
         sample_dim, lead, target_scale, test_fraction: as the options of training.
         inputs: the variables of named arrays that the model takes; () for all.
         convolves: whether fields on one grid will get the model fcn.
@@ -81,7 +97,7 @@ class DataOptions(NamedTuple):
     validation_if_small: Validation | None = None
     like: dict[str, Any] | None = None
     template: ChatTemplate | None = None
-    as_released: bool = False
+    keeps_comments: bool = False
     sample_dim: str | None = None
     lead: int = 0
     convolves: bool = False

@@ -213,7 +213,6 @@ SOURCES = {
             options.tokens,
             options.template,
             options.validation,
-            options.as_released,
         ),
         "text",
         options=("context", "tokenizer", "test_fraction"),

@@ -14,8 +14,7 @@ from hpcai.comm import WorkGroup
 from hpcai.common.log import advisory
 from hpcai.common.text import name_list
 from hpcai.data.encoding.channels import channels_in
-from hpcai.data.encoding.preprocessing import scale_of
-from hpcai.data.encoding.spec import DataSpec, column_positions, match_columns
+from hpcai.data.encoding.spec import DataSpec, match_columns
 from hpcai.data.in_memory.arrays import as_array, as_frame, is_frame
 from hpcai.errors import DataError
 from hpcai.train.reporting.field_scores import target_variables
@@ -145,8 +144,6 @@ def with_all_inputs(x: Any, encoding: Mapping[str, Any]) -> Any:
 
         names = encoding["input_arrays"]
         return stacked(_read(x, encoding, names), names, channels_in(encoding))
-    if encoding.get("number_columns"):
-        return _from_numbers(x, encoding["number_columns"], encoding)
     fields = encoding.get("input_arrays", ())
     if fields and isinstance(x, Mapping):
         names = match_columns(fields, [*x], "x")
@@ -167,47 +164,3 @@ def with_all_inputs(x: Any, encoding: Mapping[str, Any]) -> Any:
             stacklevel=4,
         )
     return x
-
-
-def _from_numbers(x: Any, names: list[str], encoding: Mapping[str, Any]) -> Any:
-    """Return an array of the files' columns of numbers, the inputs of version 0.1, as the model's.
-
-    The model's other inputs count as unknown, with a warning. Any other `x` is returned as it is.
-    """
-    has_names = is_frame(as_frame(x))
-    if has_names and [*map(str, getattr(x, "columns", ()))] != names:
-        return x
-    numbers = as_array("data", "x", x)
-    if numbers.shape[1:] != (len(names),):
-        return x
-    spec = DataSpec.parse(encoding)
-    if not has_names and len(names) == len(spec.scales or spec.inputs):
-        message = f"x has no column names, so it is assumed to hold {name_list(spec.inputs)}"
-        warnings.warn(
-            f"{message}. If so, no action is needed. If it holds other columns, such as "
-            f"{name_list(names)} from the training data, the predictions are wrong: pass a "
-            "DataFrame with column names.",
-            stacklevel=5,
-        )
-        return x
-    positions = dict(zip(spec.inputs, column_positions(spec.inputs, names), strict=True))
-    given = {name: numbers[:, position] for name, position in positions.items() if position >= 0}
-    if absent := [name for name in spec.inputs if name not in given]:
-        warnings.warn(
-            f"x lacks the model's columns {name_list(absent)}. They count as missing values, so "
-            "predictions may be worse. Pass a DataFrame that has them. If you do not have them, "
-            f"train again with --ignore-columns {','.join(absent)}",
-            stacklevel=5,
-        )
-    if "columns" in encoding:
-        from hpcai.data.table.apply import feature_encoder  # here, since it imports Arrow
-
-        encode = feature_encoder({**encoding, "impute": "mean"})
-        features, _ = encode(given | dict.fromkeys(absent, np.full(len(numbers), None)))
-        return features
-    mean, _, exponent = scale_of(spec.columns)
-    rows = np.tile(np.ldexp(mean, exponent), (len(numbers), 1))
-    for i, name in enumerate(spec.inputs):
-        if name in given:
-            rows[:, i] = given[name]
-    return rows

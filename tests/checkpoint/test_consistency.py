@@ -2,7 +2,7 @@
 
 import pytest
 
-from hpcai.checkpoint import consistency, naming, rank_shards
+from hpcai.checkpoint import consistency
 from hpcai.checkpoint.contents import ArraySpan, FlatLayout, Manifest, Shard
 from hpcai.checkpoint.schema import SchemaError
 
@@ -90,47 +90,3 @@ def test_the_meta_of_a_run(changed, words):
     meta |= {"progress": {"step": 2, "history": []}, "identity": {"parameters": [["w", [0]]]}}
     fields = {"step": 2, "meta": meta | changed, "layouts": [[0, [["w", [0], [[0, 0]], 0]]]]}
     assert_verdict(words, consistency.check, fields, "copy")
-
-
-@pytest.mark.parametrize(
-    "first, second, words",
-    [
-        (("params", 0, 1), ("params", 1, 2**26 + 1), ""),
-        (("params", 0, 1), ("params", 1, 2**26 + 2), "expected 1 to 67,108,864 bytes"),
-        (("params", 0, 1), ("params", 1, 1), "has elements 1 to 1"),
-        (("params", 0, 4), ("params", 5, 8), "from element 5, where the run before ends at 4"),
-        (("owed", 0, 4), ("owed", 5, 8), ""),
-        (("owed", 0, 4), ("owed", 3, 8), "from element 3"),
-        (("residual.0", 2, 4), ("residual.1", 2, 4), ""),
-        (("residual.0", 0, 2), ("residual.0", 2, 4), ""),
-        (("residual.1", 0, 2), ("residual.1", 2, 4), "but no residual.0"),
-        (("residual.0", 2, 4), ("residual.2", 2, 4), "have residual.2"),
-        (("residual.0", 2, 4), ("residual.1", 2, 5), "no residual.0 of the same elements"),
-        (("replica.params.0", 0, 4), ("replica.params.1", 0, 4), ""),
-        (("replica.params.0", 0, 4), ("replica.public.1", 0, 4), "but no replica.public.0"),
-        (("replica.params.1", 0, 4), ("replica.params.0", 0, 4), "replica.params.1 from rank 0"),
-        (("reducer.1.1", 0, 4), ("reducer.0.0", 0, 4), "reducer.0.0 from rank 1"),
-    ],
-)
-def test_the_runs_of_two_ranks_in_an_older_format(first, second, words):
-    shards = []
-    for rank, (array, start, stop) in enumerate((first, second)):
-        shard = {"rank": rank, "file": naming.shard(rank, 2), "layout": 0, "header": [8, ""]}
-        run = [array, start, stop, "int8", 8, ""]
-        shards.append(shard | {"bytes": 8 + stop - start, "runs": [run]})
-    meta = {"ranks": 2, "mesh": {"dp": 2, "tp": 1, "pp": 1}}
-    assert_verdict(words, rank_shards.check, {"meta": meta, "shards": shards})
-
-
-@pytest.mark.parametrize(
-    "step, field, kind",
-    [
-        (0, "reinforcement", "agent"),
-        (0, "embeddings", "embeddings"),
-        (0, "inputs", "model"),
-        (0, "options", "training"),
-        (1, "inputs", "training"),
-    ],
-)
-def test_the_kind_of_an_older_format_follows_from_its_fields(step, field, kind):
-    assert rank_shards.kind_of({"step": step, "meta": {field: {}}}) == kind

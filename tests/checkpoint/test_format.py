@@ -583,6 +583,6 @@ def test_weights_without_the_form_of_their_samples_are_refused(
     monkeypatch.setattr(finding, "newest", lambda path: source)
     with pytest.raises(
         CheckpointError,
-        match="is of an earlier version, which did not store the form and scale of samples",
+        match="does not state the form and scale of its samples",
     ):
         weights.read(source.path)

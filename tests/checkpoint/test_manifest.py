@@ -38,9 +38,9 @@ def of_nodes(tmp_path_factory):
     return mutations.good(tmp_path_factory.mktemp("good"))
 
 
-@pytest.fixture(params=["format 9", "format 2"])
+@pytest.fixture(params=["format 10", "format 2"])
 def good(request, of_nodes):
-    return of_nodes if request.param == "format 9" else OF_RANKS
+    return of_nodes if request.param == "format 10" else OF_RANKS
 
 
 @pytest.fixture
@@ -133,6 +133,7 @@ FREE = {  # what may be many things, none of which are arrays
     "meta.loss_scale",
     "meta.data",
     "meta.options",
+    "meta.reading",
     "meta.encoding",
     "meta.inputs",
     "meta.progress.history",
@@ -249,6 +250,11 @@ def memories_of_others(fields):
     run[1:3] = [run[1] + 8, run[2] + 8]
 
 
+def swapped_files(fields):
+    first, second, *_ = fields["shards"]
+    first["file"], second["file"] = second["file"], first["file"]
+
+
 def another_dtype(fields):
     for run in fields["shards"][0]["runs"]:
         run[3] = "int32"
@@ -353,12 +359,10 @@ FALSE = {
         put("shards", 0, "file", "/etc/passwd"),
         "shards[0].file is '/etc/passwd'; expected text like shard-",
     ),
-    "another's file": (
-        put("shards", 0, "file", "shard-00001-of-00008.safetensors"),
-        "shards[0].file is 'shard-00001-of-00008.safetensors'; the file of rank 0 is "
-        "shard-00000-of-00008.safetensors",
+    "a rank that is none": (
+        put("shards", 0, "rank", 8),
+        "shards[0].layout is 0; the layout of rank 8",
     ),
-    "a rank that is none": (put("shards", 0, "rank", 8), "shards[0].rank is 8, of 8 ranks"),
     "another layout": (
         put("shards", 0, "layout", 1),
         "shards[0].layout is 1; the layout of rank 0 is 0",
@@ -366,11 +370,7 @@ FALSE = {
     "a shard less": (without_a_shard, "shards have"),
     "a shard twice": (
         twice_a_shard,
-        "shards[8].rank is 0, which is also the rank of an earlier shard",
-    ),
-    "memories of other elements": (
-        memories_of_others,
-        "shards have memory.1 of layout 0, but no memory.0 of the same elements",
+        "shards[8].file is 'shard-00000-of-00008.safetensors', which is also",
     ),
     "a larger file": (
         put("shards", 0, "bytes", 1 << 40),
@@ -378,30 +378,29 @@ FALSE = {
     ),
     "a longer header": (
         put("shards", 0, "header", 0, 1 << 40),
-        "shards[0].header[0] is 1,099,511,627,776 bytes; expected",
+        "shards[0].header[0] is 1099511627776; expected",
     ),
     "a run elsewhere": (
         put("shards", 0, "runs", 0, 4, 8),
-        "shards[0].runs[0][4] is 8; the run before ends at",
+        "shards[0].runs do not lie one after the other",
     ),
     "a run of nothing": (
         put("shards", 0, "runs", 0, 1, 1 << 30),
-        "shards[0].runs[0] has elements 1073741824 to",
+        "shards[0].runs have one of an impossible length",
     ),
     "a run of 4 TB": (
         put("shards", 0, "runs", 0, 2, 1 << 40),
-        "shards[0].runs[0] has elements 0 to 1099511627776; expected 1 to",
+        "shards[0].runs have one of an impossible length",
     ),
-    "runs that overlap": (overlapping, "shards have memory.0 of layout 1"),
     "another dtype": (another_dtype, "shards have params as"),
     "parameters that end early": (parameters_that_end_early, "shards have "),
     "more elements than there are": (
         put("shards", 0, "runs", 0, 6, 1 << 40),
-        "shards[0].runs[0][6] is 1099511627776, of ",
+        "shards[0].runs have one of an impossible length",
     ),
     "elements that are not in the file": (
         put("shards", 0, "runs", 0, 6, 1),
-        "shards[0].runs[1][4] is",
+        "shards[0].runs do not lie one after the other",
     ),
     "optimizer state of some": (optimizer_of_some, "shards have optimizer."),
     "arrays of no kind": (
@@ -418,18 +417,16 @@ FALSE = {
     ),
     "ranks that have no memory": (
         put("shards", 4, "runs", 3, 0, "memory.7"),
-        "shards have memory.7 from rank 4, which is rank 0 along dp",
+        "shards have 3 copies of memory of layout 2, numbered up to 7",
     ),
 }
 
 
-@pytest.mark.parametrize("more, refused", [(0, False), (1, True)])
-def test_a_header_is_as_long_as_its_runs_can_make_it(text, more, refused):
-    """4,160 bytes, and for each run 200 beside its array's name; twice that with a bitmask."""
-    runs = json.loads(text + "}")["shards"][0]["runs"]
-    most = 4160 + sum((200 + len(run[0])) * (len(run) - 5) for run in runs)
-    why = said(edited(text, put("shards", 0, "header", 0, most + more)))
-    assert why.startswith(f"shards[0].header[0] is {most + more:,} bytes") == refused
+@pytest.mark.parametrize("edit", [overlapping, memories_of_others, swapped_files])
+def test_runs_of_format_2_that_their_file_does_not_have_are_refused(text, tmp_path, edit):
+    folder = shutil.copytree(OF_RANKS, tmp_path / NAME)
+    (folder / "manifest.json").write_bytes(edited(text, edit))
+    assert mutations.outcome(folder, mutations.parameters(OF_RANKS)) == "refused"
 
 
 @pytest.mark.parametrize("case", FALSE)
@@ -517,12 +514,6 @@ def test_inconsistent_kinds_and_spans_are_refused_by_name(of_nodes, case):
     assert said(edited(mutations.text_of(of_nodes), edit)).startswith(words)
 
 
-def test_an_older_format_has_no_kind(text):
-    assert (
-        said(edited(text, put("kind", "training"))) == "has the field 'kind', which format 2 lacks"
-    )
-
-
 def test_a_shard_for_each_rank_and_one_for_each_node_hold_the_same_arrays(of_nodes):
     older = mutations.parameters(OF_RANKS)
     newer = mutations.parameters(of_nodes)
@@ -547,7 +538,7 @@ def test_bytes_that_are_no_manifest_are_refused(text):
         raw[:-1]: "does not end with a checksum",
         raw + b"\n": "does not end with a checksum",
         raw.replace(b'"step": 2', b'"step": 3'): "differs from its checksum",
-        raw.replace(b'"format": 2', b'"format": 10'): "differs from its checksum",
+        raw.replace(b'"format": 2', b'"format": 11'): "differs from its checksum",
         sealed("[1"): "is not JSON",
         sealed('{"format": 2' + "," * 10): "is not JSON",
         sealed(text + ', "more": ' + "9" * 5000): "has a number of thousands of digits",
@@ -556,16 +547,16 @@ def test_bytes_that_are_no_manifest_are_refused(text):
         ): "meta.progress.loss_sum is inf; expected number",
         sealed(text + ', "step": 2'): "has the field 'step' twice",
         sealed(text + ', "more": 2'): "has the unknown field 'more'",
-        sealed(text.replace('"format": 2', '"format": 1')): "does not say format 2 to 9 but 1",
+        sealed(text.replace('"format": 2', '"format": 1')): "does not say format 2 to 10 but 1",
         sealed(
-            text.replace('"format": 2', '"format": 10')
-        ): "has format 10; this version reads formats up to 9",
+            text.replace('"format": 2', '"format": 11')
+        ): "has format 11; this version reads formats up to 10",
         text.replace(
-            '"format": 2', '"format": 10'
-        ).encode(): "has format 10; this version reads formats up to 9",
+            '"format": 2', '"format": 11'
+        ).encode(): "has format 11; this version reads formats up to 10",
         sealed(
             text.replace('"format": 2', '"format": true')
-        ): "does not say format 2 to 9 but true",
+        ): "does not say format 2 to 10 but true",
         sealed(text.replace('"format": 2', '"format": 2.0')): "format is 2.0; expected 2",
         sealed(
             text.replace('"compress"', '"deep": ' + "[" * 40 + "]" * 40 + ', "compress"')
@@ -580,7 +571,7 @@ def test_bytes_that_are_no_manifest_are_refused(text):
         ), (words, why)
 
 
-def test_losses_that_are_not_finite_come_back_also_from_manifests_of_before(text):
+def test_losses_that_are_not_finite_come_back_also_from_bare_nan(text):
     progress = Progress(
         2, [{"step": 1, "loss": math.inf, "test_loss": math.nan, "test_accuracy": None}], 1.5, 3
     )
@@ -599,7 +590,7 @@ def test_losses_that_are_not_finite_come_back_also_from_manifests_of_before(text
         assert actual["step"] == 1
 
 
-def test_checkpoints_of_before_are_read(tmp_path):
+def test_reads_the_first_checkpoints_of_format_2(tmp_path):
     """The first of this format did not say how a pipeline was cut nor how gradients travelled, and
     padded shards to other sizes.
     """

@@ -364,7 +364,7 @@ def test_each_kind_stores_only_its_own_fields_and_is_refused_by_name_where_anoth
     for kind in ("training", *fields):
         folder = tmp_path / kind
         stored = json.loads(next(folder.rglob("manifest.json")).read_text())
-        assert (stored["format"], stored["kind"]) == (9, kind)
+        assert (stored["format"], stored["kind"]) == (10, kind)
         assert kind == "training" or stored["meta"].keys() - {"encoding"} == fields[kind]
         assert ("hidden" in stored["meta"]["identity"]) == (kind in ("training", "model"))
         assert hpcai.load(folder).parameters
@@ -420,7 +420,7 @@ def test_elements_that_no_shard_has_are_an_error_unless_the_array_is_partial(tmp
     for read in (
         lambda: reader.read_into(into, "params", 0, slices),
         lambda: reader.fill(into, "params", LAYOUT, slices),
-        lambda: format.fill(into, "params", LAYOUT, slices, reader),
+        lambda: reader.fill(into, "params", LAYOUT, slices),
     ):
         with pytest.raises(CheckpointError, match="lack a part of params"):
             read()

@@ -18,9 +18,8 @@ Y = np.arange(12) % 3
 
 def load(x_train=X, y_train=Y, x_test=X[:6], y_test=Y[:6], task=None):
     parts = {"x_train": x_train, "y_train": y_train, "x_test": x_test, "y_test": y_test}
-    return arrays.array_dataset(
-        "here", {name: np.asarray(part) for name, part in parts.items()}, task
-    )
+    parts = {name: np.asarray(part) for name, part in parts.items()}
+    return arrays.as_f32(arrays.raw_dataset("here", parts, DataOptions(task=task)))
 
 
 def seen(data, rows):
@@ -123,7 +122,7 @@ UNITS = {  # samples to be predicted, what the model was trained on, whether the
         (1.0, {"largest": 5.0, "whole": True}),
         True,
     ),
-    "of an older checkpoint": ([0, 7, 255], "f4", (1.0, {}), True),
+    "of a checkpoint without fields": ([0, 7, 255], "f4", (1.0, {}), True),
 }
 
 

@@ -209,7 +209,7 @@ def test_calls_never_become_empty_answers(tmp_path):
     ):
         load(tmp_path, {"messages": calling({"town": "q"})}, TEMPLATES["plain"])
     _, answers, warnings = load(
-        tmp_path, {"messages": calling({"town": "q"})}, TEMPLATES["plain"], as_released=True
+        tmp_path, {"messages": calling({"town": "q"})}, TEMPLATES["plain"], verbatim=True
     )
     assert (answers, len(warnings)) == ("\na\n", 1)
 
@@ -249,7 +249,7 @@ def test_an_undefined_special_token_is_named(tmp_path):
 def test_only_the_completion_of_a_prompt_is_learned(tmp_path, completion):
     record = {"history": [["p", "c"]], "prompt": turns("q", "b", "q"), "completion": completion}
     assert load(tmp_path, record, TEMPLATES["plain"])[1] == "a\n"
-    assert load(tmp_path, record, TEMPLATES["plain"], as_released=True)[1] == "c\nb\na\n"
+    assert load(tmp_path, record, TEMPLATES["plain"], verbatim=True)[1] == "c\nb\na\n"
 
 
 def test_lines_of_one_shape_share_their_probes(tmp_path, monkeypatch):

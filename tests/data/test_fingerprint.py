@@ -3,7 +3,8 @@ import pytest
 
 from hpcai.data.encoding.adapting import read_like
 from hpcai.data.encoding.spec import DataSpec
-from hpcai.data.fingerprint import contents, describe_change, with_old_class_numbers
+from hpcai.data.fingerprint import contents, describe_change
+from hpcai.data.migration import with_stored_classes
 from hpcai.data.sources import digits
 
 DIGITS = digits()
@@ -89,10 +90,10 @@ def test_classes_that_a_checkpoint_read_as_numbers_keep_its_order():
     data = DIGITS._replace(
         y_train=y, y_test=y[::-1], classes=4, encoding={"label": {"values": ["01", "1", "10", "2"]}}
     )
-    read = with_old_class_numbers(data, {"encoding": {"label": {"values": [1, 2, 10]}}})
+    read = with_stored_classes(data, {"encoding": {"label": {"values": [1, 2, 10]}}})
     assert (read.y_train.tolist(), read.y_test.tolist()) == ([0, 0, 2, 1], [1, 2, 0, 0])
     assert (read.classes, read.encoding["label"]["values"]) == (3, [1, 2, 10])
-    assert with_old_class_numbers(data, {"encoding": {"label": {"values": [1, 2, 11]}}}) is data
+    assert with_stored_classes(data, {"encoding": {"label": {"values": [1, 2, 11]}}}) is data
 
 
 def test_bytes_keep_the_scale_of_a_checkpoint():

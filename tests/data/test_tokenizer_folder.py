@@ -184,7 +184,7 @@ def test_the_files_of_a_run_count_as_they_are(tmp_path):
     resolved = text.read_tokenizer(run / text.FILE).encode("</s>b")
     literal = tuple(pieces().encode("</s>b").ids)
     assert (
-        text.read_tokenizer(run / text.FILE, as_released=True).encode("</s>b")
+        text.read_tokenizer(run / text.FILE, only_added_tokens=True).encode("</s>b")
         == literal
         != resolved
     )

@@ -88,9 +88,9 @@ def text_plan(folder, content=TEXT, **more):
     return text.plan(folder / "a.txt", 8, tokenizer(**more))
 
 
-def chat_plan(folder, lines=None, context=16, template=TEMPLATE, as_released=False):
+def chat_plan(folder, lines=None, context=16, template=TEMPLATE, verbatim=False):
     path = write(folder, *(lines or records()))
-    return conversations.plan(path, context, tokenizer(), template, Validation(0.2, 0), as_released)
+    return conversations.plan(path, context, tokenizer(), template, Validation(0.2, 0), verbatim)
 
 
 @pytest.mark.parametrize("hosts", ["a", "abaab"])
@@ -157,7 +157,7 @@ def test_each_change_gives_another_file(tmp_path, monkeypatch):
         text_plan(tmp_path, with_settings=True),
         text_plan(tmp_path, config=json.dumps({"split_special_tokens": True}).encode()),
         chat_plan(tmp_path, context=17),
-        chat_plan(tmp_path, as_released=True),
+        chat_plan(tmp_path, verbatim=True),
         *(chat_plan(tmp_path, template=template) for template in templates),
     ]
     store = token_store.TokenStore(tmp_path)

@@ -7,7 +7,7 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
-from hpcai.data.encoding import old_checkpoints
+from hpcai.data import migration
 from hpcai.errors import CheckpointError
 from hpcai.parallel.mesh import Sizes, mesh
 from hpcai.tools.export.__main__ import main as export
@@ -148,7 +148,7 @@ def test_old_tables_without_their_data_say_what_to_do_and_a_resumed_run_does_it(
     assert found == pytest.approx(
         json.loads((runs.HERE / "ebc59ed/classes/summary.json").read_text())["test_loss"], rel=1e-3
     )
-    assert "earlier version" not in capsys.readouterr().err
+    assert "does not state" not in capsys.readouterr().err
 
 
 def test_old_models_begin_and_teach_new_runs(folder):
@@ -181,6 +181,6 @@ def test_old_models_of_images_need_no_images_to_predict():
         "features": 0,
         "class_weights": None,
     }
-    assert old_checkpoints.complete_manifest({"identity": identity}, "run")["inputs"] == wanted | {
+    assert migration.complete_manifest({"identity": identity}, "run")["inputs"] == wanted | {
         "own_model": False
     }

@@ -1,4 +1,4 @@
-"""Stored states and runs keep the files and the order of their release (see folders.py)."""
+"""Stored states and runs keep their files and the order of these (see folders.py)."""
 
 import numpy as np
 import pyarrow as pa
@@ -10,13 +10,14 @@ from hpcai.comm import threads
 from hpcai.comm.work_group import WorkGroup
 from hpcai.data.loading import listing
 from hpcai.data.loading.formats.format import ALPHABETICAL, UNFILTERED
+from hpcai.errors import UsageError
 from hpcai.run.tracked.kinds import loader_position
 from hpcai.tools.predict.predictions import predictions
 from tests.released import folders
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
-# As 0.1 and 0.2 print them. The fingerprint of Parquet files depends on the version of pyarrow.
+# As folders.py has printed them. The fingerprint of Parquet files depends on the version of pyarrow.
 READ = [
     (UNFILTERED, "link", [0, 1, 1], "8c40e56802c1ee68"),
     (UNFILTERED, "packed", [0, 1], "e64b8bc72bf33132"),
@@ -71,8 +72,8 @@ def test_a_run_keeps_its_rows_and_predictions_follow_the_numbers(
     if rule == UNFILTERED:
         (tmp_path / "data/link.parquet").symlink_to("r0.parquet")
     options = {"task": "regression", "schedule": "constant"}
-    with monkeypatch.context() as released:
-        released.setattr(listing, "listing_like", lambda encoding: rule)
+    with monkeypatch.context() as patch:
+        patch.setattr(listing, "listing_like", lambda encoding: rule)
         fit(data, tmp_path / "old", **options)
         expected = fit(data, tmp_path / "whole", 4, **options).summary["test_loss"]
     assert fit(data, tmp_path / "old", 4, **options).summary["test_loss"] == expected
@@ -113,34 +114,19 @@ DAYS = ROW.astype("datetime64[D]")
 
 
 def fit_with(tmp_path, columns):
-    """Train on NUMBERS and further columns, or else partitions."""
+    """Train on NUMBERS and further columns."""
     table = pa.table(NUMBERS | {"target": np.sin(ROW)} | columns)
     for part, split in enumerate(["train", "train", "test"]):
-        folder = tmp_path / "data" / split / ("" if columns else f"year={2023 + part}")
+        folder = tmp_path / "data" / split
         folder.mkdir(parents=True, exist_ok=True)
         pq.write_table(table.slice(20 * part, 20), folder / f"{part}.parquet")
     return fit(f"data-files:{tmp_path}/data", tmp_path / "run")
 
 
-@pytest.mark.parametrize(
-    "columns, name, neutral", [({"site": ["u", "v"] * 30}, "site", "unseen"), ({}, "year", 2023.5)]
-)
-def test_a_model_of_files_predicts_from_their_numbers_alone(tmp_path, columns, name, neutral):
-    trained = fit_with(tmp_path, columns)
-    np.savez(tmp_path / "x.npz", x=X)
-    with pytest.warns(UserWarning, match=f"--ignore-columns {name}"):
-        found = trained.predict(X)
-    for data in pa.table(NUMBERS | {name: [neutral] * 60}), X, str(tmp_path / "x.npz"):
-        predictions(str(tmp_path / "run"), data, output=str(tmp_path / "out.parquet"))
-        written = pq.read_table(tmp_path / "out.parquet")["prediction"].to_pylist()
-        assert written == pytest.approx(found, abs=1e-4)
-
-
-def test_an_absent_date_counts_as_the_mean(tmp_path):
-    trained = fit_with(tmp_path, {"day": DAYS})
-    features = np.zeros((60, *trained.data.shape), np.float32)
-    features[:, :2] = (X - X[:40].mean(0)) / X[:40].std(0)
-    assert trained.predict(X) == pytest.approx(trained.predict(features), abs=1e-4)
+def test_an_array_that_lacks_a_column_of_the_files_is_refused(tmp_path):
+    trained = fit_with(tmp_path, {"site": ["u", "v"] * 30})
+    with pytest.raises(UsageError, match=r"expected numbers, \(n, 4\)"):
+        trained.predict(X)
 
 
 @pytest.mark.parametrize(

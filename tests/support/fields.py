@@ -9,6 +9,7 @@ import pytest
 import hpcai
 from hpcai.checkpoint import manifest
 from hpcai.comm import threads
+from hpcai.train.setup import data_files
 
 xr = pytest.importorskip("xarray")
 
@@ -58,13 +59,19 @@ def predicted_file(data, run="run", **options):
     return xr.load_dataset("out.nc")
 
 
-def as_written_by(version, run):
-    """Give a run's checkpoints the format of version 0.4 or 0.5, which recorded no rules."""
+def in_format(number, run):
+    """Give a run's checkpoints the format 7 or 8, which record no rules."""
     for path in Path(run).glob("checkpoints/step-*/manifest.json"):
         fields = json.loads(path.read_text())
         del fields["checksum"]
-        fields["format"] = {"0.4": 7, "0.5": 8}[version]
+        fields["format"] = number
         encoding = fields["meta"].get("encoding", {})
         encoding.get("files", {}).pop("fills", None)
-        encoding.get("axes", {}).pop("rule", None)
+        encoding.get("axes", {}).pop("rules", None)
         path.write_bytes(manifest.write(fields))
+
+
+def give_rules(patch, *rules):
+    """Let new runs have these rules for their axes."""
+    axes_of = data_files._axes
+    patch.setattr(data_files, "_axes", lambda *given: axes_of(*given) | {"rules": [*rules]})

@@ -212,7 +212,7 @@ def damaged(rng, folder):
         "three million lists": sealed(text + ', "more": [' + "[]," * 3_000_000 + "0]"),
         "a million objects": sealed(text + ', "more": [' + '{"a":1},' * 900_000 + "0]"),
         "an array": sealed("[" + "1," * 10 + "1"),
-        "format 10": sealed('{"format": 10,' + text.partition(",")[2]),
+        "format 11": sealed('{"format": 11,' + text.partition(",")[2]),
         "NaN in a loss": sealed(text.replace('"loss_sum": ', '"loss_sum": NaN, "x": ')),
     }
     name = rng.choice(list(ways))

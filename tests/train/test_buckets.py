@@ -163,7 +163,7 @@ def test_another_layout_or_an_option_replaces_the_recorded_size(
 
 
 @pytest.mark.parametrize("ranks, nbytes", [(2, MIB), (3, 4 * MIB)])
-def test_a_checkpoint_without_a_size_resumes_with_the_released_one(
+def test_a_checkpoint_without_a_size_resumes_with_the_fixed_one(
     tmp_path, tune, monkeypatch, ranks, nbytes
 ):
     tune(FABRIC)
@@ -172,8 +172,8 @@ def test_a_checkpoint_without_a_size_resumes_with_the_released_one(
     def without_buckets(*arguments):
         return {name: value for name, value in meta(*arguments).items() if name != "buckets"}
 
-    with monkeypatch.context() as released:
-        released.setattr(contents, "_meta", without_buckets)
+    with monkeypatch.context() as patch:
+        patch.setattr(contents, "_meta", without_buckets)
         train(2, options(tmp_path, "--model", "softmax", "--steps", "1"))
     train(ranks, options(tmp_path, "--model", "softmax", "--steps", "2", "--resume", "auto"))
     assert recorded(tmp_path)["bytes"] == nbytes

@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.data.loading.formats import times
+from hpcai.data.loading.formats import axis_rules, times
 from hpcai.errors import DataError
-from tests.support.fields import DIMS, fit, predict, predicted_file, weather, write, xr
+from tests.support.fields import DIMS, fit, give_rules, predict, predicted_file, weather, write, xr
 
 pd = pytest.importorskip("pandas")
 pytest.importorskip("cftime")
@@ -381,13 +381,13 @@ def test_a_plot_has_the_targets_coordinates(tmp_path, monkeypatch):
 
 
 @pytest.mark.promise
-def test_a_run_of_an_earlier_release_keeps_its_cells(monkeypatch, tmp_path):
-    monkeypatch.setattr("hpcai.data.loading.formats.sample_dims.RULE", 2)
+def test_a_run_that_matches_cells_by_dim_keeps_doing_so(monkeypatch, tmp_path):
     data = stations(id=range(6))
     coarse, fine = field("air", [3, 2, 1]), field("soil", np.arange(6) / 2)
     folder = write(tmp_path / "data", [coarse, fine])
-    of_stations, of_fields = train(data, lr=0.01, run_dir="stations"), train(folder)
-    monkeypatch.setattr("hpcai.data.loading.formats.sample_dims.RULE", 4)
+    with monkeypatch.context() as patch:
+        give_rules(patch, axis_rules.CELLS_BY_DIM)
+        of_stations, of_fields = train(data, lr=0.01, run_dir="stations"), train(folder)
     shuffled = data.isel(station=SHUFFLED)
     by_position = of_stations.predict({"air": shuffled.air.values})
     np.testing.assert_array_equal(of_stations.predict(shuffled), by_position)

@@ -7,7 +7,8 @@ import pytest
 
 from hpcai import nn
 from hpcai.data.encoding.channels import kind_of
-from tests.support.fields import as_written_by, fit, predict, write, xr
+from hpcai.data.loading.formats import axis_rules
+from tests.support.fields import fit, give_rules, in_format, predict, write, xr
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("in_folder")]
 
@@ -146,11 +147,11 @@ def test_an_ensemble_on_a_projected_grid_is_learned():
 
 
 @pytest.mark.promise
-def test_a_run_of_0_6_keeps_whole_members_on_a_projected_grid(monkeypatch):
+def test_a_run_with_fields_on_maps_keeps_whole_members_on_a_projected_grid(monkeypatch):
     data = xr.Dataset({"a": noise("member time y x"), "b": 2 * noise("member time y x")})
     options = {"label_column": "b", "lr_schedule": "constant"}
-    with monkeypatch.context() as as_version_0_6:
-        as_version_0_6.setattr("hpcai.data.loading.formats.sample_dims.RULE", 3)
+    with monkeypatch.context() as patch:
+        give_rules(patch, axis_rules.FIELDS_ON_MAPS)
         expected = fit(data, run_dir="whole", **options).summary["test_loss"]
         fit(data, epochs=1, **options)
     assert fit(data, resume="auto", **options).summary["test_loss"] == expected
@@ -208,33 +209,33 @@ def test_snapshots_whose_first_dim_resembles_a_level_get_advice(tmp_path, capsys
 
 
 @pytest.mark.promise
-def test_a_stored_run_keeps_a_time_that_only_its_release_recognized(monkeypatch):
+def test_a_run_of_format_8_keeps_a_time_that_it_knew_by_a_part_of_its_name(monkeypatch):
     values = np.random.default_rng(0).normal(size=(30, 4))
     dims = "probe_time", "cell"
     data = xr.Dataset({"x": (dims, values), "y": (dims, -values)}, {dims[0]: np.arange(30)[::-1]})
     options = {"lr_schedule": "constant", "batch": 4}
-    with monkeypatch.context() as as_version_0_5:
-        as_version_0_5.setattr("hpcai.train.setup.data_files._axes", with_rule_of_0_5())
+    with monkeypatch.context() as patch:
+        give_rules(patch, axis_rules.TIME_BY_NAME_PART, axis_rules.CELLS_BY_DIM)
         expected = fit(data, run_dir="whole", **options).summary["test_loss"]
         fit(data, epochs=1, **options)
-    as_written_by("0.5", "run")
+    in_format(8, "run")
     assert fit(data, resume="auto", **options).summary["test_loss"] == expected
     assert fit(data, run_dir="new", **options).summary["test_loss"] != expected
 
 
-@pytest.mark.parametrize("version", ["0.4", None])
-def test_snapshots_of_an_ensemble_keep_their_samples_in_a_resume(tmp_path, version):
+@pytest.mark.parametrize("format", [7, None])
+def test_snapshots_of_an_ensemble_keep_their_samples_in_a_resume(tmp_path, format):
     field = noise("member lat lon")[:4]
     days = [xr.Dataset({"x": field + day, "y": field * day}, {"time": day}) for day in range(5)]
     folder = write(tmp_path / "days", days)
     options = {"lr_schedule": "constant"}
     expected = fit(folder, run_dir="whole", **options)
     fit(folder, epochs=1, **options)
-    if version:
-        as_written_by(version, "run")
+    if format:
+        in_format(format, "run")
     resumed = fit(folder, resume="auto", **options)
     assert resumed.summary["test_loss"] == expected.summary["test_loss"]
-    if version:
+    if format:
         in_order = expected.predict(np.concatenate([day.x for day in days]))
         np.testing.assert_allclose(predict(folder).columns["prediction"], in_order, atol=1e-5)
 
@@ -251,20 +252,14 @@ def test_matrices_with_one_dim_twice_train():
     assert predict("a.nc").rows == 12
 
 
-def with_rule_of_0_5():
-    from hpcai.train.setup.data_files import _axes
-
-    return lambda *arguments: _axes(*arguments) | {"rule": 2}
-
-
 @pytest.mark.promise
 def test_a_stored_fcn_keeps_its_layout_and_its_grid(monkeypatch):
     field = noise("time lat half_level lon")
     data = xr.Dataset({"x": field, "y": 2 * field})
     options = {"lr_schedule": "constant"}
-    with monkeypatch.context() as as_version_0_5:
+    with monkeypatch.context() as patch:
         names = "hpcai.data.encoding.channels.DIM_NAMES"
-        as_version_0_5.setattr(names, {"time": "time", "level": r"\w*level", "map": "lat|lon"})
+        patch.setattr(names, {"time": "time", "level": r"\w*level", "map": "lat|lon"})
         expected = fit(data, run_dir="whole", **options).summary["test_loss"]
         stored = fit(data, epochs=1, **options).data
     resumed = fit(data, resume="auto", **options)

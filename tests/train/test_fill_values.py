@@ -8,7 +8,7 @@ import pytest
 import hpcai
 from hpcai.comm import threads
 from hpcai.errors import UsageError
-from tests.support.fields import DIMS, as_written_by, fit, predict, xr
+from tests.support.fields import DIMS, fit, in_format, predict, xr
 
 h5py, netcdf, zarr = map(pytest.importorskip, ("h5py", "netCDF4", "zarr"))
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("in_folder")]
@@ -62,7 +62,7 @@ def packed_by_xarray():
     return "a.zarr"
 
 
-# The writer; whether its marked cells are missing in 0.4, in 0.5 and today; and today's warning.
+# The writer; whether its cells are missing by the rules nonzero, stated and inferred; the warning.
 FILES = {
     "hdf5": (lambda: hdf5(-999), True, False, True, ""),
     "hdf5 without dims": (lambda: hdf5(-999, has_dims=False), True, True, True, ""),
@@ -105,20 +105,20 @@ def test_by_xarrays_rule_the_default_of_netcdf_in_floats_stays_missing():
 
 @pytest.mark.filterwarnings("ignore:.*fill value")
 @pytest.mark.parametrize("name", FILES)
-def test_a_loader_masks_by_todays_rule_or_by_that_of_a_release(name):
-    write, in_0_4, in_0_5, today, advice = FILES[name]
+def test_a_loader_masks_by_each_rule(name):
+    write, if_nonzero, if_stated, by_default, advice = FILES[name]
     path = write()
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         batches = loader(path)
     texts = [str(each.message) for each in caught if "fill value" in str(each.message)]
     assert [advice in text for text in texts] == ([True] if advice else [])
-    np.testing.assert_array_equal(gaps_in(batches), GAPS & today)
-    for rule, is_masked in ("0.4", in_0_4), ("0.5", in_0_5):
+    np.testing.assert_array_equal(gaps_in(batches), GAPS & by_default)
+    for rule, is_masked in ("nonzero", if_nonzero), ("stated", if_stated):
         batches = loader(path)
         batches.take_fill_rule(rule)
         np.testing.assert_array_equal(gaps_in(batches), GAPS & is_masked)
-    np.testing.assert_array_equal(gaps_in(loader(path, fill_values="xarray")), GAPS & in_0_5)
+    np.testing.assert_array_equal(gaps_in(loader(path, fill_values="xarray")), GAPS & if_stated)
 
 
 def test_the_option_masks_as_xarray_does_and_stays_with_the_run(capsys):
@@ -155,11 +155,15 @@ def test_gaps_count_in_no_loss(name):
 @pytest.mark.promise
 @pytest.mark.filterwarnings("ignore:.*fill value")
 @pytest.mark.parametrize(
-    "version, name, with_loaders",
-    [("0.4", "zarr 3, ones", False), ("0.5", "hdf5", False), ("0.5", "hdf5", True)],
+    "format, rule, name, with_loaders",
+    [
+        (7, "nonzero", "zarr 3, ones", False),
+        (8, "stated", "hdf5", False),
+        (8, "stated", "hdf5", True),
+    ],
 )
-def test_a_stored_run_resumes_and_predicts_by_its_releases_rule(
-    monkeypatch, capsys, version, name, with_loaders
+def test_a_stored_run_resumes_and_predicts_by_its_rule(
+    monkeypatch, capsys, format, rule, name, with_loaders
 ):
     path = FILES[name][0]()
     options = {"impute": "mean", "lr_schedule": "constant"}
@@ -168,15 +172,15 @@ def test_a_stored_run_resumes_and_predicts_by_its_releases_rule(
         data = (loader(path), loader(path)) if with_loaders else path
         return hpcai.fit("fcn", data, threads.alone(), **options, **more).summary["test_loss"]
 
-    with monkeypatch.context() as as_that_release:
-        as_that_release.setattr("hpcai.train.setup.data_files._fill_rule", lambda *_: version)
+    with monkeypatch.context() as patch:
+        patch.setattr("hpcai.train.setup.data_files._fill_rule", lambda *_: rule)
         expected = train(epochs=3, run_dir="whole")
         train(epochs=1, run_dir="run")
-    as_written_by(version, "run")
+    in_format(format, "run")
     assert train(epochs=2, run_dir="run", resume="auto") != expected
     assert train(epochs=3, run_dir="run", resume="auto") == expected
     if not with_loaders:
-        assert f"as in version {version}" in capsys.readouterr().err
+        assert "as when this run began" in capsys.readouterr().err
         assert predict(path, rows="test").summary["test_loss"] == pytest.approx(expected, 1e-5)
     assert train(epochs=3, run_dir="new") != pytest.approx(expected, 0.01)
 
@@ -197,8 +201,8 @@ def in_steps(run, epochs):
 
 @pytest.mark.promise
 @pytest.mark.parametrize("loop", [in_batches, in_epochs, in_steps])
-@pytest.mark.parametrize("version, is_masked", [("0.4", True), ("0.5", False)])
-def test_the_loaders_of_a_stored_loop_keep_its_releases_rule(capsys, loop, version, is_masked):
+@pytest.mark.parametrize("format, is_masked", [(7, True), (8, False)])
+def test_the_loaders_of_a_stored_loop_keep_its_rule(capsys, loop, format, is_masked):
     hdf5(-999)
 
     def gaps(epochs):
@@ -210,6 +214,6 @@ def test_the_loaders_of_a_stored_loop_keep_its_releases_rule(capsys, loop, versi
             ]
 
     assert gaps(1) == [True, True]
-    as_written_by(version, "run")
+    in_format(format, "run")
     assert gaps(3) == gaps(5) == 3 * [is_masked]
-    assert ("as in version 0.5" in capsys.readouterr().err) == (version == "0.5")
+    assert ("as when this run began" in capsys.readouterr().err) == (format == 8)

@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 
 import hpcai
+from hpcai.checkpoint import finding
+from hpcai.checkpoint.retention import Retention
 from hpcai.data.language import text as tokens
 from hpcai.data.language.stored_tokenizer import load_tokenizer
 from hpcai.errors import CheckpointError, UsageError
@@ -82,11 +84,11 @@ def test_a_run_of_an_earlier_version_goes_on_with_the_special_tokens_in_its_text
         single="<s> $A", special_tokens=[("<s>", 280)]
     )
     tokenizer.save(str(path))
-    with monkeypatch.context() as earlier:
-        earlier.setattr(
-            data, "read_tokenizer", lambda path, *_: tokens.read_tokenizer(path, with_settings=True)
-        )
+    with monkeypatch.context() as patch:
+        patch.setattr(data, "USUAL_RULES", data.ReadingRules(with_settings=True))
         first = hpcai.fit(data=text, tokenizer=folder, run_dir=run, **SMALL)
+    stored = finding.newest(run)
+    Retention(stored.store, None).amend(stored.name, lambda meta: meta.pop("reading"))
     more = hpcai.fit(data=text, run_dir=run, resume="auto", **SMALL | {"steps": 20})
     assert more.summary["steps"] == 20
     new = hpcai.fit(data=text, tokenizer=folder, run_dir=str(tmp_path / "new"), **SMALL)

@@ -39,7 +39,7 @@ from hpcai.errors import CheckpointError
 HEAD = "lm_head.weight"
 
 SAMPLED_ELEMENTS = 1024
-"""A sampled digest, as in old checkpoints, covers this many elements at each end of a tensor."""
+"""A sampled digest covers this many elements at each end of a tensor."""
 
 RUN_PLACEHOLDERS = {
     "hidden": [],
@@ -173,7 +173,7 @@ class PretrainedReader(CheckpointReader):
         return digest == self.sampled_digest() or digest == self.digest
 
     def sampled_digest(self) -> str:
-        """Return a quick digest, of the config and the tensors' ends, as old checkpoints store."""
+        """Return a quick digest, of the config and the tensors' ends."""
         tensors = self.fetch()._tensors
         chunks = [json.dumps(self._config.fields, sort_keys=True).encode()]
         for tensor in tensors.values():

@@ -267,7 +267,7 @@ class Scaler:
         scale = self._input_scale
         shape = scale.mean.shape if scale.mean.size == prod(x.shape[1:]) else encoding["shape"]
         z = np.empty((len(x), *shape), np.float32)
-        # Released versions rounded arrays to f32 first, and their runs resume with the same bits.
+        # An encoding with neither field rounds to f32 first, so that its run keeps its bits.
         is_exact = "scale_shape" in encoding or "input_columns" in encoding
         with np.errstate(over="ignore"):
             for rows in column_groups(prod(shape), len(z)):

@@ -424,7 +424,7 @@ def encoded(values: Array, label: Mapping[str, Any], scale: Scale | None = None)
         flat = flat_targets(rearranged(values, label, for_model=True), label)
         shaped = flat.reshape(len(flat), *(label_shape(label) or (1,)))
         z = (scale or shaped_scale(label)).apply(shaped).reshape(flat.shape)
-        if "mask" in label:  # runs of version 0.3 have none, and learn 0 there
+        if "mask" in label:  # without one, a model learns 0 for a missing target
             z[np.isnan(flat) | (label["mask"].values != 0)] = np.nan
         return z
     if values.size != len(values):

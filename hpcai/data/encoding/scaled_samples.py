@@ -30,7 +30,7 @@ def fit_encoding(dataset: Dataset, options: DataOptions) -> Dataset:
     from hpcai.data.table.indices import fill_warning
 
     model = DataSpec.parse(options.like or {}, options.impute)
-    if options.like and not model.shape:  # an old checkpoint, whose run scaled nothing
+    if options.like and not model.shape:  # a run that states no shape has scaled nothing
         return dataset
     total = dataset.train_samples
     rng = np.random.Generator(np.random.Philox(0))

@@ -60,13 +60,6 @@ Enlarging or rotating an image produces fewer.
 """
 
 
-def array_dataset(
-    name: str, parts: NamedArrays, task: Task | None = None, validation: Validation | None = None
-) -> Dataset:
-    """Return a data set of named arrays, with x as bytes or f32. See `raw_dataset`."""
-    return as_f32(raw_dataset(name, parts, DataOptions(task=task, validation=validation)))
-
-
 def raw_dataset(name: str, parts: NamedArrays, options: DataOptions) -> Dataset:
     """Return a data set of named arrays. x keeps all its digits, for `with_scales` or `as_f32`.
 

@@ -89,10 +89,10 @@ def read_chunks(path: Path) -> list[text.TextChunk]:
     return chunks
 
 
-def parse(path: Path, chunk: text.TextChunk, as_released: bool) -> Iterator[tuple[int, Line]]:
+def parse(path: Path, chunk: text.TextChunk, verbatim: bool) -> Iterator[tuple[int, Line]]:
     """Yield each conversation of a file's chunk with the number of its line.
 
-    as_released: see `conversations.load`.
+    verbatim: see `conversations.load`.
     Raises: DataError.
     """
     for number, line in enumerate(chunk.content.tobytes().split(b"\n"), chunk.first_line):
@@ -100,7 +100,7 @@ def parse(path: Path, chunk: text.TextChunk, as_released: bool) -> Iterator[tupl
         if not line.strip():
             continue
         try:
-            yield number, _parse_conversation(_parse_json(line), as_released)
+            yield number, _parse_conversation(_parse_json(line), verbatim)
         except DataError as error:
             raise DataError(f"{path}, line {number:,}: {error}") from None
 
@@ -120,7 +120,7 @@ def _parse_json(line: bytes) -> Any:
         ) from None
 
 
-def _parse_conversation(record: Any, as_released: bool) -> Line:
+def _parse_conversation(record: Any, verbatim: bool) -> Line:
     """Return a line's conversation.
 
     Each helper removes from `fields` what it uses, so that the rest can be named.
@@ -141,7 +141,7 @@ def _parse_conversation(record: Any, as_released: bool) -> Line:
             rest = earlier + rest
     messages = [_parse_message(message) for message in prompt + rest]
     for message in messages[: len(prompt)]:
-        if message["role"] == "assistant" and message.get("weight") is None and not as_released:
+        if message["role"] == "assistant" and message.get("weight") is None and not verbatim:
             message["weight"] = 0
     if not any(chat.is_learned(message) for message in messages[1:]):
         raise DataError(
@@ -149,7 +149,7 @@ def _parse_conversation(record: Any, as_released: bool) -> Line:
         )
 
     variables = {"tools": _pop_list(fields, "tools")}
-    if not as_released:
+    if not verbatim:
         variables["documents"] = _pop_list(fields, "documents")
         variables |= _pop_template_arguments(fields)
     # some data sets repeat the first question in a field

@@ -76,19 +76,19 @@ def load(
     tokens: Tokens = BYTES,
     template: ChatTemplate | None = None,
     validation: Validation | None = None,
-    as_released: bool = False,
+    verbatim: bool = False,
 ) -> Dataset:
     """Return the conversations of a file of JSON lines, which may be compressed, as a data set.
 
     Everything in a line either reaches its text, or is named in the data set's warnings.
 
     Args:
-        as_released: read the lines as old checkpoints expect: the answers in a prompt are learned,
-            tool calls keep their spelling, and of the variables only `tools` reaches the template.
+        verbatim: take the messages as they are: the answers in a prompt are learned, and tool
+            calls keep their spelling. Of the variables only `tools` then reaches the template.
 
     Raises: DataError, which names the line, for a line that is not a conversation with an answer.
     """
-    return plan(path, context, tokens, template, validation, as_released).run()
+    return plan(path, context, tokens, template, validation, verbatim).run()
 
 
 def plan(
@@ -97,7 +97,7 @@ def plan(
     tokens: Tokens,
     template: ChatTemplate | None,
     validation: Validation | None,
-    as_released: bool,
+    verbatim: bool,
     test_fraction: float | None = None,
 ) -> TokenizingPlan:
     """Read a file, and return the remaining steps of `load`."""
@@ -106,8 +106,8 @@ def plan(
     return TokenizingPlan(
         chat_lines.read_chunks(path),
         tokens,
-        _ChunkTokenizer(path, context, template, as_released),
-        settings=("chat", context, template.identity(), as_released),
+        _ChunkTokenizer(path, context, template, verbatim),
+        settings=("chat", context, template.identity(), verbatim),
         assemble=functools.partial(
             _assemble, path, context, tokens, validation, test_fraction, audit
         ),
@@ -236,11 +236,11 @@ class _ChunkTokenizer:
     path: Path
     context: int
     template: ChatTemplate
-    as_released: bool
+    verbatim: bool
 
     @functools.cached_property
     def _audit(self) -> Audit:
-        return Audit(self.template, strict=not self.as_released)
+        return Audit(self.template, strict=not self.verbatim)
 
     def __call__(self, tokens: Tokens, chunk: TextChunk) -> bytes:
         """Return the bytes of a `_TokenizedChunk`. Raises: DataError."""
@@ -248,7 +248,7 @@ class _ChunkTokenizer:
         masks = [np.zeros(0, bool)]
         lengths = []
         truncated = dropped = 0
-        for number, line in chat_lines.parse(self.path, chunk, self.as_released):
+        for number, line in chat_lines.parse(self.path, chunk, self.verbatim):
             encoded, is_answer = self._tokenize_line(tokens, number, line)
             answer_positions = np.flatnonzero(is_answer[1:]) + 1
             if not len(answer_positions) or answer_positions[0] >= self.context:
@@ -270,7 +270,7 @@ class _ChunkTokenizer:
     ) -> tuple[Array, Array]:
         """Return a line's tokens, and the mask of its answers. Raises: DataError."""
         try:
-            line = stored if self.as_released else self._audit.spelled(stored)
+            line = stored if self.verbatim else self._audit.spelled(stored)
             text = self.template.render(line.messages, **line.variables)
             self._audit.check(number, line, text)
             return self.template.masked(tokens, text, line.messages, self.context, line.variables)

@@ -166,13 +166,13 @@ class TokenizingPlan(NamedTuple):
 
 
 def read_tokenizer(
-    path: Path, with_settings: bool = False, vocabulary: int = 0, as_released: bool = False
+    path: Path, with_settings: bool = False, vocabulary: int = 0, only_added_tokens: bool = False
 ) -> Tokens:
     """Return the tokenizer in a tokenizer.json, with the settings beside it.
 
     Args:
         with_settings, vocabulary: see `parse_tokenizer`.
-        as_released: of the settings take only the added tokens, as old checkpoints expect.
+        only_added_tokens: of the settings beside the file, take only these.
 
     Raises: as `parse_tokenizer`; OSError.
     """
@@ -181,7 +181,7 @@ def read_tokenizer(
     if path.name != FILE or not path.is_file():
         raw = path.read_bytes()
         config = b""
-    elif as_released:
+    elif only_added_tokens:
         added = folder.optional_object(path.with_name(CONFIG_FILE)).get("added_tokens_decoder", {})
         raw = path.read_bytes()
         config = json.dumps({"added_tokens_decoder": added}).encode()
@@ -201,7 +201,7 @@ def parse_tokenizer(
         raw: the file's content.
         path: the file, for messages.
         with_settings: apply the file's truncation, padding, dropout and special tokens to each
-            text, as old checkpoints expect.
+            text.
         vocabulary: the model's vocabulary size, if there is a model; see `_fit_added_tokens`.
         config: the content of its tokenizer_config.json.
 

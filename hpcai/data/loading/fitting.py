@@ -656,17 +656,6 @@ def _is_usable(name: str, label: str, splits: list[TrainingRows], options: FileO
     return True
 
 
-def number_columns(rows: TrainingRows, label: str) -> list[str]:
-    """Return the columns of single numbers that the files themselves store, without the label."""
-    partitions = [column.name for column in rows.source.feed.index.partitions]
-    skipped = {*label_names(label, [*rows.first]), *ADDED_COLUMNS, *partitions}
-    return [
-        name
-        for name, cells in rows.first.items()
-        if name not in skipped and cells.ndim == 1 and cells.dtype.kind in "buif"
-    ]
-
-
 def unnamed_inputs(
     model: DataSpec, batch: Columns, label: str | None, where: str, has_dims: bool = False
 ) -> list[str]:

@@ -509,7 +509,7 @@ class Loader:
         return indexing.build(index.places, options, index.format.storage, ranks)
 
     def find_files(self, fingerprint: str, ranks: WorkGroup) -> None:
-        """Take the files and order of a state, if a release lists them so. As `index_by`."""
+        """Take the files and order of a state, if one of LISTINGS gives them. As `index_by`."""
         for rule in LISTINGS:
             if fingerprint in ("", self.feed.index.fingerprint):
                 return
@@ -519,7 +519,7 @@ class Loader:
                     self._take(index)
 
     def take_fill_rule(self, rule: str) -> list[str]:
-        """Find missing values by one of FILL_RULES, and return the new warnings. Collective."""
+        """Find missing values by a rule of fills.py, and return the new warnings. Collective."""
         before = self.feed.index
         if isinstance(before.format, NamedArrays):
             self._take(self.index_by(self.feed.ranks, fills=rule))

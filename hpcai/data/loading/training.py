@@ -147,11 +147,7 @@ def _column_dataset(sources: Sequence[FileSource], options: FileOptions) -> Data
     def fit() -> tuple[FittedInputs, FittedLabel]:
         rows = TrainingRows(sources[0])
         label = fitting.fit_label(rows, options)
-        inputs = fitting.fit_inputs(rows, label.name, options, sources[1:])
-        numbers = fitting.number_columns(rows, label.name)
-        if DataSpec.parse(inputs.encoding).inputs and {*numbers} != {*inputs.names}:
-            inputs.encoding["number_columns"] = numbers  # see train/named_inputs.py
-        return inputs, label
+        return fitting.fit_inputs(rows, label.name, options, sources[1:]), label
 
     inputs, label = ranks.on_root(fit)
     if not label.outputs:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import tempfile
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from hpcai.data.loading.formats.axis_rules import NO_AXIS_ATTRIBUTES
 from hpcai.data.loading.storage import DataFile, FoundFile, Storage
 from hpcai.errors import DataError
 
@@ -33,13 +35,15 @@ class XarrayStorage(Storage):
         return XarrayStorage, (self.content,)
 
     @classmethod
-    def of(cls, dataset: Any, is_as_0_5: bool = False) -> XarrayStorage:
+    def of(cls, dataset: Any, rules: Collection[str] = ()) -> XarrayStorage:
         """Return the storage of a Dataset's file.
 
-        is_as_0_5: whether it gets the bytes that a run of that version knows it by.
+        rules: those of the run's axes, since the run knows the file by its bytes.
         Raises: DataError.
         """
-        kept = {*_ATTRIBUTES.split()} - ({"axis", "positive"} if is_as_0_5 else set())
+        kept = {*_ATTRIBUTES.split()}
+        if NO_AXIS_ATTRIBUTES in rules:
+            kept -= {"axis", "positive"}
         plain = dataset.drop_encoding().copy()
         plain.attrs = {}
         for variable in plain.variables.values():

@@ -156,7 +156,7 @@ def table_reading(options: DataOptions) -> TableReading:
         has_header=options.has_header,
         rows="all" if takes_all_rows else "data",
         totals_by_name=like is not None and CHECKED_TOTAL not in like,
-        keeps_comments=options.as_released,
+        keeps_comments=options.keeps_comments,
     )
 
 

@@ -29,7 +29,7 @@ from hpcai.common.arguments import Parser, local_path
 from hpcai.common.options import REQUIRED, flag, option, positional
 from hpcai.common.text import counted, one_line, parse_bytes
 from hpcai.common.xp import DTYPES, Array
-from hpcai.data.encoding import old_checkpoints
+from hpcai.data import migration
 from hpcai.data.encoding.spec import DataSpec
 from hpcai.data.language import text
 from hpcai.errors import HpcaiError, UsageError
@@ -151,7 +151,7 @@ def _write(args: ExportOptions, path: Path) -> None:
         return
     # The libraries that write the other formats need the whole model.
     lazily = form in ("checkpoint", *HF_FORMATS, "safetensors")
-    model = weights.read(checkpoint, old_checkpoints.complete_manifest, lazily)
+    model = weights.read(checkpoint, migration.complete_manifest, lazily)
     if form == "checkpoint":
         model.require_unquantized("exported as a checkpoint")
         parent = privacy.parent("export", finding.newest(model.path))

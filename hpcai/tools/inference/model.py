@@ -23,7 +23,7 @@ from hpcai.comm import READING, WorkGroup, threads
 from hpcai.comm.launch.launcher import launch
 from hpcai.common import cells, log
 from hpcai.common.xp import DTYPES, Array
-from hpcai.data.encoding import old_checkpoints
+from hpcai.data import migration
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import losses, models, quantized, rounding
 from hpcai.nn.fields import with_masked_targets
@@ -204,7 +204,7 @@ def _open_on_all(path: str | CheckpointReader, mesh: Mesh) -> CheckpointReader:
         source = WorkGroup(mesh.world).on_root(lambda: _open(str(path)), READING)
     if "inputs" not in source.meta:
         source.meta = mesh.world.on_root(
-            lambda: old_checkpoints.complete_manifest(source.meta, source.path)
+            lambda: migration.complete_manifest(source.meta, source.path)
         )
     return source
 

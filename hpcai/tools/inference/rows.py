@@ -111,14 +111,13 @@ def open_on_all(
             return _open_files(spec, restored, selection, comm)
     elif is_xarray(data, restored.encoding):
         from hpcai.data.loading import xarray_storage
-        from hpcai.data.loading.formats.coordinates import is_old
 
         def write() -> Any:
             chosen = data
             if selection.subset == "all":  # the rows of training are found only in all its data
                 chosen = _model_variables(data, restored.encoding, selection)
             dataset = as_dataset(chosen, restored.encoding)
-            return xarray_storage.XarrayStorage.of(dataset, is_old(restored.encoding["axes"]))
+            return xarray_storage.XarrayStorage.of(dataset, restored.encoding["axes"]["rules"])
 
         storage = WorkGroup(comm).on_root(write)
         return _open_files(f"data-files:{xarray_storage.PLACE}", restored, selection, comm, storage)
@@ -359,8 +358,6 @@ def _file_identity(path: Path) -> list[Any]:
 
 def _require_form(kind: str, form: sources.Form, restored: Restored) -> None:
     """Raise UsageError if the model cannot take the samples of a source of this kind and form."""
-    if form == "arrays" and "number_columns" in restored.encoding:
-        return
     trained_on = sources.forms_for(restored.encoding)
     if form not in trained_on:
         all_kinds = sources.kinds(sources.names_with_form(*trained_on))

@@ -13,7 +13,7 @@ from hpcai.checkpoint import finding, weights
 from hpcai.checkpoint.weights import Weights
 from hpcai.comm import READING, WorkGroup
 from hpcai.common.text import counted
-from hpcai.data.encoding import old_checkpoints
+from hpcai.data import migration
 from hpcai.data.language import text
 from hpcai.data.sources import TABLE_OPTIONS
 from hpcai.errors import Preempted, UsageError
@@ -72,7 +72,7 @@ def distill(model: Weights, teacher: str, ctx: ShrinkContext) -> Shrunken:
             run_dir=str(ctx.scratch),
         )
     student = WorkGroup(ctx.comm).on_all(
-        lambda: weights.read(trained.checkpoint, old_checkpoints.complete_manifest), READING
+        lambda: weights.read(trained.checkpoint, migration.complete_manifest), READING
     )
     ctx.comm.on_root(lambda: shutil.rmtree(ctx.scratch))
     note = f"{counted(epochs, 'epoch')}, training loss {trained.history[-1]['loss']:.4f}"

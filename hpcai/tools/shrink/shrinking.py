@@ -17,7 +17,7 @@ from hpcai.comm import READING, Communicator, WorkGroup, job
 from hpcai.common import files
 from hpcai.common.options import flag
 from hpcai.common.text import did_you_mean
-from hpcai.data.encoding import old_checkpoints
+from hpcai.data import migration
 from hpcai.errors import UsageError
 from hpcai.tools.export import pretrained
 from hpcai.tools.export.temporary import temporary, temporary_path_for
@@ -145,7 +145,7 @@ def _validate(
 def _load(checkpoint: str, comm: Communicator) -> tuple[Weights, dict[str, Any]]:
     """Return the model of a checkpoint, and the checkpoint's record as a parent."""
     ranks = WorkGroup(comm)
-    read = functools.partial(weights.read, checkpoint, old_checkpoints.complete_manifest)
+    read = functools.partial(weights.read, checkpoint, migration.complete_manifest)
     stored = ranks.on_all(read, READING)
     comm.on_all(lambda: stored.require_unquantized("made smaller"))
     ranks.on_all(lambda: require_finite(stored.arrays, stored.path), READING)

@@ -16,8 +16,8 @@ from hpcai.checkpoint.redistribute import Redistribution
 from hpcai.comm import Communicator, WorkGroup
 from hpcai.common import arena, log
 from hpcai.common.xp import Array, to_library
+from hpcai.data import migration
 from hpcai.data.dataset import Dataset
-from hpcai.data.encoding import old_checkpoints
 from hpcai.data.encoding.spec import DataSpec
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import models, table, teacher
@@ -34,8 +34,8 @@ READING = "reading the teacher"
 def require(settings: TrainingSettings, dataset: Dataset, student: Model) -> None:
     """Raise CheckpointError or UsageError if the teacher cannot teach this model on this data.
 
-    Reads no parameters. In a resumed run a mismatch of the data is only a warning,
-    since the version that began the run may have accepted it.
+    Reads no parameters. In a resumed run a mismatch of the data is only a warning, since the run
+    has learned from this teacher already.
     """
     place = str(settings.teacher)
     subject = f"--teacher {place}"
@@ -46,7 +46,7 @@ def require(settings: TrainingSettings, dataset: Dataset, student: Model) -> Non
             "without --class-weights"
         )
     checkpoint = finding.newest(place)
-    meta = old_checkpoints.complete_manifest(checkpoint.meta, checkpoint.path)
+    meta = migration.complete_manifest(checkpoint.meta, checkpoint.path)
     weights.require_unquantized(subject, meta, "a teacher")
     if meta["inputs"]["own_model"]:
         raise CheckpointError(
@@ -78,7 +78,7 @@ def with_teacher(
 
     def describe() -> tuple[StoredModel, dict[str, str]]:
         """Return the teacher's description and its checkpoint's record."""
-        meta = old_checkpoints.complete_manifest(source.meta, source.path)
+        meta = migration.complete_manifest(source.meta, source.path)
         identity = adapters.merged_identity(source) if source.base else meta["identity"]
         return StoredModel.parse(identity, meta["inputs"]), privacy.parent("distil", source)
 

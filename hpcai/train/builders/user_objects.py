@@ -247,13 +247,6 @@ def call_or_refuse(problem: str, call: Callable[..., Any], *arguments: Any) -> A
         raise UsageError(f"{problem}: {reason}{advice}") from error
 
 
-def synchronize_model(model: Model, initial: Array, comm: Communicator) -> None:
-    """Do `require_same_layout`, and give an external model rank 0's flat parameters."""
-    require_same_layout(model, comm)
-    if is_external(model):
-        comm.broadcast(initial)
-
-
 def require_same_layout(model: Model, comm: Communicator) -> None:
     """Raise UsageError, on all ranks, if names or shapes of parameters differ. Collective."""
     slots = [(slot.name, slot.shape) for slot in model.layout.slots]

@@ -91,11 +91,9 @@ def _meta(
         "compress": settings.compress,
         "cut": replica.cut,
         "options": remarks.recorded(settings),
-        "data": identity.data_of(replica),
+        "data": replica.dataset.contents,
+        "reading": replica.dataset.reading or {},
     }
-    template_time = (replica.dataset.contents or {}).get(identity.TEMPLATE_TIME)
-    if template_time:
-        meta[identity.TEMPLATE_TIME] = template_time
     meta["buckets"] = {"bytes": replica.bucket_bytes, "layout": str(replica.mesh.world.layout)}
     counters = arrays.named_counters(replica)
     meta["loss_scale"] = counters.pop("loss_scale", None)

@@ -12,7 +12,6 @@ from hpcai.checkpoint.format import CheckpointReader
 from hpcai.common import log
 from hpcai.common.text import short_repr
 from hpcai.data.encoding.spec import DataSpec
-from hpcai.data.fingerprint import Contents
 from hpcai.data.fingerprint import describe_change as changed_data
 from hpcai.errors import CheckpointError
 from hpcai.nn.table import MODELS
@@ -50,18 +49,6 @@ _DIFFERENCES = {
 }
 """What follows "was made with" for the entries of an identity that are not options."""
 
-TEMPLATE_TIME = "template_time"
-"""The key, in a data set's `contents` and a checkpoint's metadata, of a chat template's clock."""
-
-
-def data_of(replica: Replica) -> Contents | None:
-    """Return the fingerprint of the run's data."""
-    if not replica.dataset.contents:
-        return replica.dataset.contents
-    return {
-        name: value for name, value in replica.dataset.contents.items() if name != TEMPLATE_TIME
-    }
-
 
 def of(settings: TrainingSettings, replica: Replica) -> dict[str, Any]:
     """Return the identity of a run, as JSON values."""
@@ -72,7 +59,7 @@ def of(settings: TrainingSettings, replica: Replica) -> dict[str, Any]:
     }
     if settings.own_model:  # its function may have moved to another module
         values["model"] = replica.full_model.name
-    # These are left out unless they are used, to match checkpoints that do not know them.
+    # These are optional: a checkpoint states them only if they are used.
     if settings.architecture is None:
         values.pop("architecture", None)
     if settings.augment:
@@ -100,7 +87,7 @@ def check(checkpoint: CheckpointReader, settings: TrainingSettings, replica: Rep
 
     optional = dict.fromkeys(("augment", "architecture", "test_fraction", *adapters.IDENTITY))
     new = optional | of(settings, replica)
-    # Old checkpoints lack some of the model's options, and the teacher's digest.
+    # An option that is not stated has its default, and an empty digest fits any teacher.
     model = settings.model
     old = {name: MODELS[model].options[name] for name in IDENTITY_OF.get(model, ())}
     old |= checkpoint.meta.get("identity", {})
@@ -167,7 +154,7 @@ def _as_option(name: str, value: Any) -> str:
 def _check_data(checkpoint: CheckpointReader, replica: Replica) -> None:
     """Raise CheckpointError if the contents of the data have changed; their location may change."""
     stored_data = checkpoint.meta.get("data")
-    current_data = data_of(replica)
+    current_data = replica.dataset.contents
     if not isinstance(stored_data, dict) or current_data is None:
         log.warn(
             f"{checkpoint.path} does not describe its data, so data are not compared: the run "

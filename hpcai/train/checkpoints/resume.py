@@ -32,10 +32,10 @@ WRITTEN = (*RUN_FILES, "loss.png", "field.png", *COMPANION_FILES, privacy.FILE)
 
 
 def is_outdated(settings: TrainingSettings, store: Store, step: int) -> bool:
-    """Return whether the resumed checkpoint is in an old format that lacks what predictions need.
+    """Return whether the resumed checkpoint lacks the `inputs` that predictions need.
 
     Such a checkpoint is written again, even if no step is left. Only a local folder can replace a
-    checkpoint atomically, so in other stores the old checkpoint stays.
+    checkpoint atomically, so in other stores it stays as it is.
     """
     meta = settings.origins.resumed_meta
     if not meta or "inputs" in meta:

@@ -109,7 +109,7 @@ def _architecture(options: Options, stored: str | None, positions: int) -> str |
     merged = merged_architecture(stored, options.architecture)
     given = Architecture.from_json(options.architecture).rope
     if not given or _resumed_meta(options).get("identity", {}).get("architecture") == merged:
-        return merged  # up to version 0.6 the given rope replaced the stored one
+        return merged  # a resumed run whose rope is exactly the given one keeps it
     rope = {"rope_type" if name == "type" else name: value for name, value in given.items()}
     kept = Architecture.from_json(stored).rope
     if rope.get("rope_type") not in (None, kept.get("rope_type")):

@@ -5,59 +5,39 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Callable, Iterator
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
 
 import numpy as np
 
-from hpcai.checkpoint import finding, naming, storage
+from hpcai.checkpoint import finding, storage
 from hpcai.checkpoint.pretrained import hub
 from hpcai.comm import SHARED_BYTES, Communicator, WorkGroup, broadcast_to_nodes, liveness, votes
 from hpcai.common import progress
 from hpcai.common.options import flag
-from hpcai.data import sources, validation
+from hpcai.data import migration, sources, validation
 from hpcai.data.dataset import Dataset
-from hpcai.data.encoding import old_checkpoints, scaled_samples
+from hpcai.data.encoding import scaled_samples
 from hpcai.data.encoding.adapting import load_like
-from hpcai.data.fingerprint import contents, describe_change, with_old_class_numbers
+from hpcai.data.fingerprint import contents, describe_change
 from hpcai.data.in_memory import arrays, sparse
 from hpcai.data.language import chat, conversations, text, tokenizing
 from hpcai.data.language.text import BYTES, FILE, Tokens, read_tokenizer
 from hpcai.data.language.token_store import TokenStore
-from hpcai.data.options import DataOptions
+from hpcai.data.options import DataOptions, ReadingRules
 from hpcai.errors import CheckpointError, DataError, FolderTaken, UsageError
 from hpcai.nn.table import SPARSE
 from hpcai.run import lock
 from hpcai.train.builders import user_objects
 from hpcai.train.builders.device import arrays_of
-from hpcai.train.checkpoints.identity import TEMPLATE_TIME
 from hpcai.train.options import own_name
 from hpcai.train.reporting import outputs
 from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup import data_files
 
-MAX_RUN_DAYS = 7
-"""How many days back to search for the date that a resumed run's chat template wrote.
-
-Only checkpoints that do not record this date need the search.
-"""
-
-
-class _Reading(NamedTuple):
-    """What the samples of a file depend on, besides the settings.
-
-    Attributes:
-        time: the time for a chat template that reads the clock, in ISO format; else empty.
-        as_released: whether to read tokenizers, conversations and tables as released versions
-            did, for the checkpoints that those wrote.
-        with_settings: see data.text.of_content.
-    """
-
-    time: str = ""
-    as_released: bool = False
-    with_settings: bool = False
+USUAL_RULES = ReadingRules()
 
 
 def load(settings: TrainingSettings, comm: Communicator) -> Dataset:
@@ -85,24 +65,21 @@ def load_local(settings: TrainingSettings, fits_scales: bool = True) -> Dataset:
     parent = settings.origins.readable_parent_meta()
     resumed = settings.origins.readable_resumed_meta()
 
-    def read(reading: _Reading) -> Dataset:
+    def read(rules: ReadingRules) -> Dataset:
         data_options = settings.reading._replace(
-            like=old_checkpoints.encoding_of(resumed or parent), as_released=reading.as_released
+            like=migration.encoding_of(resumed or parent), keeps_comments=rules.keeps_comments
         )
         waiting: contextlib.AbstractContextManager[Any] = contextlib.nullcontext()
         if own_name.is_own(settings.data):
             waiting = progress.waiting_for(function_of(settings))
         with waiting:
             dataset = load_like(lambda options: _load(settings, options, fits_scales), data_options)
-        return arrays.as_f32(dataset)
+        if dataset.samples is None:
+            dataset = migration.with_stored_classes(dataset, resumed)
+        return arrays.as_f32(dataset)._replace(reading=rules._asdict())
 
-    readings = [_Reading()]
-    if resumed.get("data") and settings.data.startswith("csv:"):
-        readings.append(_Reading(as_released=True))
-    dataset = _first_match(readings, read, lambda dataset: _is_data_of(resumed, dataset))
-    if resumed and dataset.samples is None:
-        return with_old_class_numbers(dataset, resumed)
-    return dataset
+    candidates = _possible_rules(settings, resumed)
+    return _first_match(candidates, read, lambda dataset: _is_data_of(resumed, dataset))
 
 
 def is_text_file(settings: TrainingSettings) -> bool:
@@ -123,46 +100,49 @@ def load_text(
     held_out = settings.reading.validation
     folder = Path(settings.data_dir) if settings.data_dir else None
 
-    def plan(reading: _Reading) -> text.TokenizingPlan:
-        tokens = load_tokens(settings, reading.with_settings, reading.as_released)
+    def plan(rules: ReadingRules) -> text.TokenizingPlan:
+        tokens = load_tokens(settings, rules)
         (path,) = sources.files(settings.data, folder)
         if template is None:
             return text.plan(path, settings.context, tokens, settings.test_fraction)
-        dated = template._replace(now=reading.time)
+        dated = template._replace(now=rules.template_time)
         return conversations.plan(
             path,
             settings.context,
             tokens,
             dated,
             held_out,
-            reading.as_released,
+            rules.verbatim_chat,
             settings.test_fraction,
         )
 
-    def finish(dataset: Any, reading: _Reading) -> Dataset:
-        dataset = validation.split(dataset, held_out)
-        time = {TEMPLATE_TIME: reading.time} if reading.time else {}
-        return dataset._replace(contents=contents(dataset) | time)
+    def finish(dataset: Any, rules: ReadingRules) -> Dataset:
+        if not settings.private:
+            dataset = validation.split(dataset, held_out)
+            dataset = dataset._replace(contents=contents(dataset))
+        return dataset._replace(reading=rules._asdict())
 
-    def read(reading: _Reading) -> Dataset:
+    def read(rules: ReadingRules) -> Dataset:
+        dataset: Dataset | None
         if settings.private:
-            return _load_private_text(settings, reading, ranks)
-        dataset = tokenizing.run(lambda: plan(reading), ranks, store)
-        return on_root(lambda: finish(dataset, reading))
+            dataset = _load_private_text(settings, rules, ranks)
+        else:
+            dataset = tokenizing.run(lambda: plan(rules), ranks, store)
+        return on_root(lambda: finish(dataset, rules))
 
-    readings = ranks.on_root(lambda: _text_readings(settings, resumed, template))
+    candidates = ranks.on_root(lambda: _possible_rules(settings, resumed, template))
     return _first_match(
-        readings, read, lambda dataset: ranks.on_root(lambda: _is_data_of(resumed, dataset))
+        candidates, read, lambda dataset: ranks.on_root(lambda: _is_data_of(resumed, dataset))
     )
 
 
-def _load_private_text(settings: TrainingSettings, reading: _Reading, ranks: WorkGroup) -> Dataset:
-    """As `load_text`, for one reading. Nothing is stored, since the run's folder may be public."""
+def _load_private_text(
+    settings: TrainingSettings, rules: ReadingRules, ranks: WorkGroup
+) -> Dataset:
+    """As `load_text`, by these rules. Nothing is stored, since the run's folder may be public."""
     from hpcai.train.optional.private import data as private_data
 
-    tokens = tokenizing.only_on_root(
-        ranks, lambda: load_tokens(settings, reading.with_settings, reading.as_released)
-    )
+    tokens = tokenizing.only_on_root(ranks, lambda: load_tokens(settings, rules))
     return private_data.load_text(settings, settings.reading._replace(tokens=tokens), ranks)
 
 
@@ -185,58 +165,38 @@ def storing_tokens(settings: TrainingSettings) -> Iterator[TokenStore]:
         clean_up()
 
 
-def _text_readings(
-    settings: TrainingSettings, resumed: dict[str, Any], template: chat.ChatTemplate | None
-) -> list[_Reading]:
-    """Return the ways in which a text or conversations may have to be read, today's first."""
-    time = ""
+def _possible_rules(
+    settings: TrainingSettings, resumed: dict[str, Any], template: chat.ChatTemplate | None = None
+) -> list[ReadingRules]:
+    """Return the rules of a new run, or those that the resumed run may have."""
+    usual = USUAL_RULES
     if template and template.reads_clock:
-        time = resumed.get(TEMPLATE_TIME) or datetime.now().isoformat(timespec="seconds")
-    if resumed.get("data") and (template or tokenizer(settings)):
-        return [_Reading(time), *_legacy_readings(settings, resumed, time)]
-    return [_Reading(time)]
-
-
-def _legacy_readings(
-    settings: TrainingSettings, resumed: dict[str, Any], time: str
-) -> Iterator[_Reading]:
-    """Yield the ways in which the version that wrote an old checkpoint may have read its data."""
-    yield _Reading(time, as_released=True)
-    if not sources.is_chat(settings.data):
-        yield _Reading(as_released=True, with_settings=True)
-    elif time and TEMPLATE_TIME not in resumed:
-        manifest = Path(settings.origins.resumed_path) / naming.MANIFEST
-        if manifest.is_file():
-            written = datetime.fromtimestamp(manifest.stat().st_mtime)
-        else:
-            written = datetime.now()
-        for days in (*range(MAX_RUN_DAYS + 1), -1):  # the run's time zone may have been ahead
-            date = written - timedelta(days)
-            yield _Reading(date.isoformat(timespec="seconds"), as_released=True)
+        usual = ReadingRules(template_time=datetime.now().isoformat(timespec="seconds"))
+    if not resumed:
+        return [usual]
+    return migration.possible_rules(resumed, settings.origins.resumed_path, settings.data, usual)
 
 
 def _first_match(
-    readings: list[_Reading],
-    read: Callable[[_Reading], Dataset],
+    candidates: list[ReadingRules],
+    read: Callable[[ReadingRules], Dataset],
     matches: Callable[[Dataset], bool],
 ) -> Dataset:
-    """Return the data set of the first reading that matches, else that of the first reading."""
-    if len(readings) > 1:
-        for reading in readings:
+    """Return the data set by the first rules that match, else by the first rules."""
+    if len(candidates) > 1:
+        for rules in candidates:
             with contextlib.suppress(DataError):
-                dataset = read(reading)
+                dataset = read(rules)
                 if matches(dataset):
                     return dataset
-    return read(readings[0])
+    return read(candidates[0])
 
 
 def _is_data_of(resumed: dict[str, Any], dataset: Dataset) -> bool:
     """Return whether a data set has the fingerprint in a checkpoint's metadata."""
     if dataset.samples is not None and not dataset.features:  # they have no fingerprint
         return True
-    fingerprint = dict(dataset.contents or contents(dataset))
-    fingerprint.pop(TEMPLATE_TIME, None)  # a checkpoint keeps it beside the fingerprint
-    return not describe_change(resumed["data"], fingerprint)
+    return not describe_change(resumed["data"], dataset.contents or contents(dataset))
 
 
 def _load(settings: TrainingSettings, reading: DataOptions, fits_scales: bool) -> Dataset:
@@ -274,13 +234,9 @@ def _load(settings: TrainingSettings, reading: DataOptions, fits_scales: bool) -
     return arrays.standardize_if_needed(dataset, reading.impute, reading.convolves)
 
 
-def load_tokens(
-    settings: TrainingSettings, with_settings: bool = False, as_released: bool = False
-) -> Tokens:
+def load_tokens(settings: TrainingSettings, rules: ReadingRules = USUAL_RULES) -> Tokens:
     """Return the run's tokenizer: that of --tokenizer, else of the resumed run, else of --weights.
 
-    Args:
-        with_settings, as_released: see data.text.of_file.
     Raises: CheckpointError, UsageError.
     """
     path = tokenizer(settings)
@@ -303,8 +259,9 @@ def load_tokens(
             vocab_size = checkpoint.meta.get("inputs", {}).get("classes", 0)
     if settings.tokenizer and vocab_size and (stored is None or not _is_copy(stored, path)):
         # The user's own added tokens are never dropped.
-        vocab_size = max(vocab_size, read_tokenizer(path, False, 0, as_released).size)
-    tokens = read_tokenizer(path, with_settings, vocab_size, as_released)
+        own = read_tokenizer(path, only_added_tokens=rules.only_added_tokens)
+        vocab_size = max(vocab_size, own.size)
+    tokens = read_tokenizer(path, rules.with_settings, vocab_size, rules.only_added_tokens)
     # Some models know more tokens than their tokenizer has.
     return tokens._replace(size=max(tokens.size, vocab_size))
 

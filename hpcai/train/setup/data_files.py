@@ -17,9 +17,8 @@ from hpcai.checkpoint import finding
 from hpcai.comm import Communicator, WorkGroup
 from hpcai.common.options import flag
 from hpcai.common.text import counted, name_list
-from hpcai.data import sources
+from hpcai.data import migration, sources
 from hpcai.data.dataset import Dataset
-from hpcai.data.encoding import old_checkpoints
 from hpcai.data.encoding.spec import NEXT, column_positions
 from hpcai.data.fingerprint import FILE_CHECKSUMS, Contents
 from hpcai.data.language.text import BYTES, FILE, Tokens, require_one_vocabulary
@@ -133,7 +132,7 @@ def dataset(
         axes = _axes(settings, like, bool(resumed))
         return _open(settings, comm, vocabulary, rule, fills, warnings, notes, axes)
 
-    like = old_checkpoints.encoding_of(resumed or parent)
+    like = migration.encoding_of(resumed or parent)
     stored = resumed.get("data") or {}
     fills = _fill_rule(settings, like, bool(resumed))
     rule = loaders[0].feed.index.format.options.listing if loaders else listing.listing_like(like)
@@ -181,14 +180,14 @@ def dataset(
 
 
 def _fill_rule(settings: TrainingSettings, like: dict[str, Any] | None, resumes: bool) -> str:
-    """Return the one of FILL_RULES that the checkpoint or the option chooses; else "".
+    """Return the rule for fill values that the checkpoint or the option chooses; else "".
 
     Raises: UsageError if a resumed run would get other values.
     """
-    from hpcai.data.loading.formats.format import AS_XARRAY, FILLS_OF_0_5
+    from hpcai.data.loading.formats.format import AS_XARRAY, STATED_FILLS
 
     stored: str = (like or {}).get("files", {}).get("fills", "")
-    if resumes and settings.fill_values and stored not in (AS_XARRAY, FILLS_OF_0_5):
+    if resumes and settings.fill_values and stored not in (AS_XARRAY, STATED_FILLS):
         raise UsageError(
             f"--fill-values: expected none, as in the resumed run, got {settings.fill_values}; for "
             "a new run from its model give --weights"
@@ -203,8 +202,6 @@ def _axes(
 
     Raises: UsageError if a resumed run gets other samples.
     """
-    from hpcai.data.loading.formats.sample_dims import RULE
-
     earlier = copy.deepcopy((like or {}).get("axes", {}))
     reading = settings.reading
     targets = reading.label.split(",") if isinstance(reading.label, str) else reading.label
@@ -227,7 +224,7 @@ def _axes(
         return None  # the model knows its cells by their positions
     return chosen | {
         "targets": targets and [*targets],
-        "rule": earlier.get("rule", RULE),
+        "rules": earlier.get("rules", []),
         "own_model": earlier.get("own_model", settings.own_model),
         "ignored": [*reading.ignore],
         "variables": earlier.get("variables", {}),
@@ -245,6 +242,7 @@ def _with_stored_files(
 
     expected = [stored[key] for split in SPLIT_NAMES if (key := split + " files") in stored]
     if expected:
+        # Several listings may give the same files. A fingerprint without checksums means this one.
         likeliest = rule if FILE_CHECKSUMS in stored else UNFILTERED
         for candidate in dict.fromkeys((likeliest, *LISTINGS)):
             with contextlib.suppress(DataError, UsageError):
@@ -291,7 +289,7 @@ def _open(
     Args:
         vocabulary: for token files, the size of the tokenizer; else 0.
         rule: how files are listed; one of LISTINGS.
-        fills: which numbers of arrays are missing; one of FILL_RULES, or "" for the default.
+        fills: which numbers of arrays are missing; a rule of fills.py, or "" for the default.
         warnings, notes: get the warnings about skipped files, and a note on held-out samples.
     Returns: the sources for training, testing and maybe validation.
     """
@@ -305,7 +303,6 @@ def _open(
         loader,
         survey,
     )
-    from hpcai.data.loading.formats.coordinates import is_old
     from hpcai.data.loading.formats.format import DEFAULT_FILLS, ReadOptions
     from hpcai.data.loading.storage import Storage
     from hpcai.data.loading.xarray_storage import PLACE, XarrayStorage
@@ -330,8 +327,8 @@ def _open(
         storage = Storage()
         places = listing.source_paths(sources.place_of(settings.data, settings.data_dir))
     else:
-        is_as_0_5 = bool(axes and is_old(axes))
-        storage = ranks.on_root(lambda: XarrayStorage.of(in_memory, is_as_0_5))
+        axis_rules = axes["rules"] if axes else ()
+        storage = ranks.on_root(lambda: XarrayStorage.of(in_memory, axis_rules))
         places = (PLACE,)
     indexes = index.build_splits(places, reading, storage, ranks, held_out.training_splits)
     is_one_snapshot = all(split.samples == 1 for split in indexes.values())

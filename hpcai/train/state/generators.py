@@ -30,9 +30,9 @@ SEED_PREFIX = "seed of "
 """With a generator's name, the bundle's digest of its state before the first step of that start."""
 
 _UNKNOWN_SEEDS_WARNING = (
-    "The checkpoint is of an older hpcai, which recorded no seeds. So its random generators "
-    "replace those that your program has seeded, and all branches of it draw the same numbers. "
-    "For branches with seeds of their own, resume its run for one more step, and branch from there."
+    "The checkpoint has recorded no seeds. So its random generators replace those that your "
+    "program has seeded, and all branches of it draw the same numbers. For branches with seeds of "
+    "their own, resume its run for one more step, and branch from there."
 )
 
 

@@ -6,16 +6,17 @@ import json
 import os
 import shutil
 from datetime import datetime, timedelta
+from functools import partial
 
 import numpy as np
 import pytest
 
 import hpcai
 from hpcai.checkpoint import finding, weights
+from hpcai.checkpoint.retention import Retention
 from hpcai.data.language import chat
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.tools.export.gpt2 import bytes_tokenizer
-from hpcai.train.checkpoints import identity
 from hpcai.train.options.options import Options
 from hpcai.train.planning import inherited
 from hpcai.train.setup import data
@@ -105,25 +106,19 @@ def test_a_new_run_needs_a_sample_for_each_rank(options):
 
 
 @pytest.mark.promise
-def test_a_run_of_an_earlier_version_continues_as_it_read_its_data(options, tmp_path, monkeypatch):
-    """That version learned the answers in a prompt, and stored no date."""
-    reading = data._Reading
-    with monkeypatch.context() as earlier:
-        set_day(earlier, -12)
-        earlier.setattr(data, "_Reading", lambda time: reading(time, as_released=True))
-        earlier.setattr(data, "TEMPLATE_TIME", "unknown")
-        earlier.setattr(
-            identity,
-            "data_of",
-            lambda replica: {k: v for k, v in replica.dataset.contents.items() if k != "unknown"},
-        )
+def test_a_run_that_records_no_rules_continues_as_it_read_its_data(options, tmp_path, monkeypatch):
+    """It has learned the answers in a prompt, on a day that its checkpoint does not state."""
+    with monkeypatch.context() as patch:
+        set_day(patch, -12)
+        patch.setattr(data, "ReadingRules", partial(data.ReadingRules, verbatim_chat=True))
         fit(options | {"run_dir": tmp_path / "whole"}, 3)
         fit(options, 1)
     checkpoint = finding.newest(str(tmp_path / "run"))
-    assert identity.TEMPLATE_TIME not in checkpoint.meta
+    Retention(checkpoint.store, None).amend(checkpoint.name, lambda meta: meta.pop("reading"))
     written = (datetime.now() - timedelta(10)).timestamp()
     os.utime(f"{checkpoint.path}/manifest.json", (written, written))
     fit(options, 2)
+    assert finding.newest(str(tmp_path / "run")).meta["reading"]["verbatim_chat"]
     fit(options, 3)
     assert_same_model(tmp_path / "run", tmp_path / "whole")
 

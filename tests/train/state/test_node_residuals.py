@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hpcai.checkpoint import finding, format, rank_shards
+from hpcai.checkpoint import finding, format, manifest
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.parallel import stages
 from hpcai.reduce.reducers import by_node
@@ -88,15 +88,12 @@ OF_RANKS = Path(__file__).parents[2] / "checkpoint" / "rank_shards" / "nodes" / 
 FLAGS_OF_RANKS = "--model softmax --optimizer sgd --compress int4 --compress-smallest 1 --steps 2"
 
 
-def test_a_manifest_of_format_4_that_lacks_a_node_s_residual_or_a_part_of_it_is_refused():
-    fields = json.loads((OF_RANKS / "manifest.json").read_text())
-    renumbered = json.loads(json.dumps(fields).replace("residual.2", "residual.3"))
-    with pytest.raises(SchemaError, match=r"residual\.3 of layout 0, but no residual\.2"):
-        rank_shards.check(renumbered)
-    run = next(run for run in fields["shards"][-1]["runs"] if run[0] == "residual.2")
-    run[1:3] = [run[1] + 8, run[2] + 8]
-    with pytest.raises(SchemaError, match="of the same elements"):
-        rank_shards.check(fields)
+def test_a_manifest_of_format_4_that_lacks_a_node_s_residual_is_refused():
+    text = (OF_RANKS / "manifest.json").read_text()
+    fields = json.loads(text.replace("residual.2", "residual.3"))
+    del fields["checksum"]
+    with pytest.raises(SchemaError, match="copies of residual of layout 0, numbered up to 3"):
+        manifest.decode(manifest.write(fields), OF_RANKS.name)
 
 
 @pytest.mark.promise

@@ -42,7 +42,7 @@ class FileVariable(NamedTuple):
         array: the library's object, whose slices have the stored values.
         dimensions: the names of its axes, if the file has any.
         fill: the value of cells that were never written.
-        fill_rule: one of FILL_RULES.
+        fill_rule: see fills.py.
     """
 
     array: Any

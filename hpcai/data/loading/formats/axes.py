@@ -4,7 +4,7 @@ A run records the layout of its first file as the "axes" of its encoding:
 
     sample_dim, lead, targets    from the options; `targets` come from `lead` steps later
     inputs, ignored              the variables that the options choose, and leave out
-    rule                         of the release that began the run; see sample_dims.py
+    rules                        how the run departs from the usual reading; see axis_rules.py
     own_model                    whether a user's model gets the samples
     step, clock, anchor          the time between two samples, its units, and its place in a month
     variables                    by name: the "dims" of a sample, their "shape", its "attributes",
@@ -29,9 +29,9 @@ from hpcai.common.log import advisory
 from hpcai.common.text import counted, name_list
 from hpcai.common.xp import Array
 from hpcai.data.encoding.spec import LABELS, NEXT
-from hpcai.data.loading.formats import cells, old_cells
+from hpcai.data.loading.formats import cells, cells_by_dim
 from hpcai.data.loading.formats.array_layout import NamedArray
-from hpcai.data.loading.formats.coordinates import is_old
+from hpcai.data.loading.formats.axis_rules import CELLS_BY_DIM, RAW_TIMES
 from hpcai.data.loading.formats.sample_dims import SNAPSHOTS, counts_time, doubts, is_target
 from hpcai.data.loading.formats.times import (
     EPOCH,
@@ -124,7 +124,7 @@ def turned(
     layouts: dict[Any, NamedArray] = {}  # most files have the same, and matching takes time
     for array in arrays:
         key = _layout(array)
-        if key not in layouts or is_old(axes):
+        if key not in layouts or CELLS_BY_DIM in axes["rules"]:
             layouts[key] = _turned(array, axes, warnings)
         like = layouts[key]
         column = array.column._replace(shape=like.column.shape)
@@ -150,7 +150,7 @@ def _turned(array: NamedArray, axes: dict[str, Any], warnings: dict[str, str]) -
         if not axes.get("predicts"):
             warnings.update(doubts(array, axes) | warnings)
         axes["variables"][name] = {"dims": array.dims, "attributes": array.attributes}
-        if not is_old(axes):
+        if CELLS_BY_DIM not in axes["rules"]:
             cells.add_variable(array, axes, warnings)
     known = axes["variables"][name]
     if len({_unit(known["attributes"]), _unit(array.attributes)} - {frozenset()}) > 1:
@@ -158,9 +158,9 @@ def _turned(array: NamedArray, axes: dict[str, Any], warnings: dict[str, str]) -
             f"{where}: expected the units {known['attributes']['units']}, as in training's first "
             f"file, got {array.attributes['units']}; convert it, or spell them alike"
         )
-    rule = old_cells if is_old(axes) else cells
+    matching = cells_by_dim if CELLS_BY_DIM in axes["rules"] else cells
     dims = known["dims"] if len(known["dims"]) == len(array.dims) else array.dims
-    pairs = rule.paired_dims(dims, array, axes)
+    pairs = matching.paired_dims(dims, array, axes)
     unpaired = (dim for dim in array.dims if dim not in pairs.values())
     stored = [pairs.get(dim) or next(unpaired) for dim in dims]
     if len(pairs) < len({*dims}) or dims != known["dims"]:
@@ -169,7 +169,7 @@ def _turned(array: NamedArray, axes: dict[str, Any], warnings: dict[str, str]) -
     located = {}
     order = range(len(dims)) if stored == array.dims else map(array.dims.index, stored)
     for dim, axis in zip(dims, order, strict=True):
-        chosen, located[dim] = rule.matched(array, axis, dim, axes, warnings)
+        chosen, located[dim] = matching.matched(array, axis, dim, axes, warnings)
         turn.append((axis, chosen))
     column = array.column._replace(shape=tuple(array.column.shape[axis] for axis, _ in turn))
     return array._replace(column=column, turn=turn, located=located)
@@ -185,14 +185,14 @@ def _clock(array: NamedArray, axes: Mapping[str, Any]) -> str | None:
     if (attributes := _time_attributes(array)) is None:
         return None
     units = attributes.get("units", "")
-    if units in SECONDS and not is_old(axes):
+    if units in SECONDS and RAW_TIMES not in axes["rules"]:
         units = "seconds"
     return f"{units}, {calendar_of(attributes)} calendar"
 
 
 def _times(arrays: Sequence[NamedArray], axes: Mapping[str, Any]) -> Array:
     """Return the times of the arrays' samples, as they are compared."""
-    if is_old(axes):
+    if RAW_TIMES in axes["rules"]:
         return np.concatenate([array.times for array in arrays])
     return np.concatenate([in_seconds(a.times, _time_attributes(a) or {}) for a in arrays])
 

@@ -14,10 +14,10 @@ import numpy as np
 from hpcai.common.xp import Array
 from hpcai.data.encoding.channels import GRID_KINDS, kind_of
 from hpcai.data.loading.columns import MissingValues
-from hpcai.data.loading.formats import old_cells
+from hpcai.data.loading.formats import cells_by_dim
 from hpcai.data.loading.formats.array_files import LACKS_FILTER, FileVariable, attribute_text
 from hpcai.data.loading.formats.array_layout import FileCoordinate
-from hpcai.data.loading.formats.sample_dims import RULE_OF_0_6
+from hpcai.data.loading.formats.axis_rules import CELLS_BY_DIM
 from hpcai.data.loading.formats.times import in_seconds, since_epoch
 
 MAX_AUXILIARY = 1 << 14
@@ -34,11 +34,6 @@ class SampleAxes(NamedTuple):
     coordinates: dict[str, Any] = {}
     members: Mapping[str, Sequence[Any]] = {}
     own: Sequence[FileCoordinate] = ()
-
-
-def is_old(axes: Mapping[str, Any]) -> bool:
-    """Return whether version 0.4 or 0.5 began the run that has these axes."""
-    return bool(axes.get("rule", 0) < RULE_OF_0_6)
 
 
 def coordinate_paths(variables: dict[str, FileVariable]) -> set[str]:
@@ -94,7 +89,7 @@ class FileCoordinates:
         )
         own = [each for each in read if each]
         ids = {member: coordinates.get(member, {}).get("values") for member in members}
-        for each in () if is_old(self.axes) else own:
+        for each in () if CELLS_BY_DIM in self.axes["rules"] else own:
             if each.name in ids and each.dims == [each.name]:
                 ids[each.name] = in_seconds(each.values, each.attributes).tolist()
         numbered = {member: ids[member] or range(samples[member]) for member in members}
@@ -126,8 +121,8 @@ class FileCoordinates:
         return (*sorted((only | above).values()),)
 
     def _by_dim_among(self, paths: tuple[str, ...]) -> dict[str, Any]:
-        if is_old(self.axes):
-            derived = old_cells.derived(self.variables, self.declared, self.axes)
+        if CELLS_BY_DIM in self.axes["rules"]:
+            derived = cells_by_dim.derived(self.variables, self.declared, self.axes)
             return derived | _dim_coordinates(self.variables, self.declared)
         by_name = {_name(path): self.variables[path] for path in paths}
         return _dim_coordinates(by_name, by_name)

@@ -1,8 +1,12 @@
 """Which stored numbers of an HDF5, NetCDF or Zarr array are missing values.
 
 Attributes state them. An array also has a *fill value*, which the library gives to cells that were
-never written, and which may or may not mark a gap. Releases differed on that, so a run records its
-rule, one of FILL_RULES.
+never written, and which may or may not mark a gap. So a run records its rule:
+
+    DEFAULT_FILLS   it does unless it is likely a number, as 0 and 1 are (docs/training/loader.md)
+    AS_XARRAY       with named dims it does only where xarray says so; --fill-values chooses this
+    STATED_FILLS    the same, but not by choice: so it is warned of, and --weights drops it
+    NONZERO_FILLS   it does unless it is 0, and every mark is cast to the array's dtype
 """
 
 from __future__ import annotations
@@ -13,7 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.common.log import advisory
-from hpcai.data.loading.formats.format import AS_XARRAY, DEFAULT_FILLS, FILLS_OF_0_4, FILLS_OF_0_5
+from hpcai.data.loading.formats.format import AS_XARRAY, DEFAULT_FILLS, NONZERO_FILLS, STATED_FILLS
 
 NETCDF_FILLS = {
     "i1": -127,
@@ -40,7 +44,7 @@ class Fills(NamedTuple):
     Attributes:
         value: its fill value.
         has_dims: whether any of its dims has a name.
-        rule: one of FILL_RULES.
+        rule: one of those above.
     """
 
     dtype: np.dtype[Any]
@@ -70,7 +74,7 @@ class Fills(NamedTuple):
 
     def _marks_gaps(self) -> bool:
         """Return whether cells with the fill value are missing."""
-        is_as_xarray = self.rule in (AS_XARRAY, FILLS_OF_0_5)
+        is_as_xarray = self.rule in (AS_XARRAY, STATED_FILLS)
         if self._is_in_zarr_2 and not self.value:
             # 0 is also zarr's default. Only packing keeps the lowest number free for gaps.
             is_reserved = self.dtype.kind == "u" and bool(self.attributes.get("add_offset"))
@@ -97,7 +101,7 @@ class Fills(NamedTuple):
         code = self.dtype.str[1:]
         # Integers are cast only between signed and unsigned: 1e20 marks no short.
         is_cast = self.dtype.kind == "f" or mark.dtype.str[1:] in (code, code.replace("i", "u"))
-        return stored == (mark.astype(code) if is_cast or self.rule == FILLS_OF_0_4 else mark)
+        return stored == (mark.astype(code) if is_cast or self.rule == NONZERO_FILLS else mark)
 
     @advisory(str)
     def warning(self) -> str:
@@ -108,7 +112,7 @@ class Fills(NamedTuple):
         meaning = "missing" if is_masked else "numbers"
         start = f"any cells with the fill value {self.value} count as {meaning}"
         if is_masked != self._replace(rule=DEFAULT_FILLS)._marks_gaps():
-            return f"{start}, as in version {self.rule}. If that is wrong, train a new run"
+            return f"{start}, as when this run began. If that is wrong, train a new run"
         is_stated = any(key in self.attributes for key in _STATED)
         is_as_xarray = is_masked == self._replace(rule=AS_XARRAY)._marks_gaps()
         if is_stated or is_as_xarray or self.rule != DEFAULT_FILLS:

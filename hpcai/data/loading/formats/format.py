@@ -34,17 +34,14 @@ CODECS = {
 
 
 LISTINGS = BY_NUMBER, ALPHABETICAL, UNFILTERED = "by number", "alphabetical", "unfiltered"
-"""The rules by which releases list files, the newest first. A stored run keeps its own.
+"""The orders and choices of files. A new run takes the first, and a stored run keeps its own.
 
-Version 0.2 put x_10 before x_2. So did 0.1, which also took every file with the format's suffix.
+ALPHABETICAL puts x_10 before x_2. So does UNFILTERED, which also takes every file that has the
+format's suffix, such as a link to another one.
 """
 
-
-FILL_RULES = FILLS_OF_0_4, FILLS_OF_0_5, DEFAULT_FILLS, AS_XARRAY = "0.4", "0.5", "0.6", "xarray"
-"""The rules for the missing values of arrays: those of releases, and that of --fill-values.
-
-A stored run keeps its own. Version 0.5 read arrays as xarray does.
-"""
+DEFAULT_FILLS, AS_XARRAY, STATED_FILLS, NONZERO_FILLS = "inferred", "xarray", "stated", "nonzero"
+"""The rules for the missing values of arrays; see fills.py."""
 
 
 class ReadOptions(NamedTuple):
@@ -55,7 +52,7 @@ class ReadOptions(NamedTuple):
         verify: whether to also run the checks that read entire files at the start.
         as_table: whether times are read as for tables; see `columns.times_as_in_tables`.
         listing: one of LISTINGS.
-        fills: one of FILL_RULES.
+        fills: the rule for the missing values of arrays; see fills.py.
         is_ordered: whether the user sees the samples in the order of the files.
         unread_npy: columns to ignore if they are .npy files. They need not exist.
         axes: the run's layout of named arrays (axes.py); None reads arrays as they are stored.

@@ -13,13 +13,11 @@ from typing import Any
 from hpcai.common.log import advisory
 from hpcai.data.encoding.channels import GRID_KINDS, kind_of, kinds_of
 from hpcai.data.encoding.spec import LABELS
+from hpcai.data.loading.formats import axis_rules
 from hpcai.data.loading.formats.array_layout import Coordinates, NamedArray
 
 SNAPSHOTS = "file"
 """The samples' dim if each file is one sample, and states no time."""
-
-RULE_OF_0_4, RULE_OF_0_5, RULE_OF_0_6, RULE = 1, 2, 3, 4
-"""The "rule" of a run's axes. Older checkpoints get theirs when they are opened."""
 
 _TRAJECTORIES = ("member", "run")
 
@@ -52,8 +50,7 @@ def sample_dims(
     has_known_dims = known is not None and {*known} <= {*dims[main]}
     has_named_dims = has_known_dims and known and "dim_" not in "".join(known)
     chosen = axes["sample_dim"].split(",") if axes["sample_dim"] else []
-    # 0.5 predicted with the time last
-    keeps_order = axes["lead"] or axes.get("rule", 0) >= RULE_OF_0_6
+    keeps_order = axes["lead"] or axis_rules.TIME_LAST not in axes["rules"]
     fits = keeps_order and {*chosen, *(known or ())} == {*dims[main]}
     if chosen and (fits or not (has_named_dims and axes.get("predicts"))):
         return chosen
@@ -79,7 +76,7 @@ def _as_stated(
     targets = [dims[name] for name in dims if is_target(name, axes)]
     rest = [dim for dim in own if kinds[dim] not in ("level", *GRID_KINDS)]
     has_grid = len(own) - len(rest) > 1 or {*times} & {*own}
-    if axes.get("rule") in (RULE_OF_0_4, RULE_OF_0_6):
+    if axis_rules.FIELDS_ON_MAPS in axes["rules"]:
         has_fields = [*kinds.values()].count("map") > 1
     else:
         has_fields = _spans_grid(kinds, located)
@@ -129,8 +126,8 @@ def _as_stored(
     rest = [dim for dim in dims if dim not in known]
     times = [dim for dim in _times(rest, coordinates, axes) if dim not in known]
     has_only_members = all(kind_of(dim, coordinates) in _TRAJECTORIES for dim in rest)
-    # Training takes a first dim alone. Predictions add the file's time, except for 0.4's models.
-    is_dated = axes.get("predicts") and axes.get("rule") != RULE_OF_0_4
+    # Training takes a first dim alone. Predictions add the file's time.
+    is_dated = axes.get("predicts") and axis_rules.UNDATED_SNAPSHOTS not in axes["rules"]
     is_snapshot = has_only_members and (is_dated or axes["lead"] or dims[0] not in rest)
     if times and (times[0] in rest or is_snapshot):
         return [*(dim for dim in rest if dim != times[0]), times[0]]
@@ -139,7 +136,7 @@ def _as_stored(
 
 def counts_time(dim: str, coordinates: Coordinates, axes: Mapping[str, Any]) -> bool:
     """Return whether a dim counts time for this run, so that it orders the samples."""
-    if axes.get("rule", 0) >= RULE_OF_0_6:
+    if axis_rules.TIME_BY_NAME_PART not in axes["rules"]:
         return kind_of(dim, coordinates) == "time"
     units = coordinates.get(dim, {}).get("attributes", {}).get("units", "")
     return dim.lower() == "t" or bool(_LIKE_TIME.fullmatch(dim)) or " since " in units.lower()

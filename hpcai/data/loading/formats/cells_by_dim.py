@@ -1,6 +1,6 @@
-"""How versions 0.4 and 0.5 matched cells, which the runs that they began keep doing.
+"""Matches cells as cells.py does, for a run with the rule CELLS_BY_DIM (see axis_rules.py).
 
-They had one coordinate for each name of a dim, and went by parts of names.
+A file has one coordinate for each name of a dim, and dims are paired by parts of their names.
 """
 
 from __future__ import annotations
