@@ -13,16 +13,18 @@ last two.
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import json
 import os
-import re
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
-from hpcai.common import files
+from hpcai.common import files, job_record_migration
+from hpcai.common.text import short_repr
 from hpcai.errors import UsageError
+
+FORMAT = 1
+"""Of all three parts. A record without a number has format 1; see job_record_migration.py."""
 
 MAX_BYTES = 64 << 20
 """A larger file is no record. That of a pattern takes about 200 bytes for each checkpoint."""
@@ -40,7 +42,6 @@ class JobRecord(NamedTuple):
     Of the last allocation:
         is_supervised: whether job.sh decides on a requeue. In other scripts the exit code does.
         is_preempted: whether a training has stopped for a signal, and asks for another allocation.
-        is_refused: whether it has stopped, but must get none.
         has_begun, has_finished: whether any training has begun, and the last one has finished.
         has_progressed: whether the job has got further; see run/queue/requeue.py.
         has_repeated: whether it has only trained steps again that it had saved.
@@ -60,7 +61,6 @@ class JobRecord(NamedTuple):
     can_resume: bool = True
     is_supervised: bool = False
     is_preempted: bool = False
-    is_refused: bool = False
     has_begun: bool = False
     has_finished: bool = False
     has_progressed: bool = False
@@ -74,7 +74,6 @@ class JobRecord(NamedTuple):
     def client(self) -> str:
         """What the allocation's last training did, in the words of submit/decision.py."""
         events = {
-            "refused": self.is_refused,
             "stopped": self.is_preempted,
             "finished": self.has_finished,
             "began": self.has_begun,
@@ -93,8 +92,8 @@ class JobRecord(NamedTuple):
 
     def for_new_allocation(self) -> JobRecord:
         """Return the record with which job.sh begins an allocation."""
-        flags = ("is_preempted", "is_refused", "has_begun", "has_finished", "has_progressed")
-        cleared: dict[str, Any] = dict.fromkeys((*flags, "has_repeated"), False)
+        flags = ("is_preempted", "has_begun", "has_finished", "has_progressed", "has_repeated")
+        cleared: dict[str, Any] = dict.fromkeys(flags, False)
         return self._replace(is_supervised=True, can_resume=True, final_code=-1, **cleared)
 
 
@@ -180,12 +179,12 @@ def read(path: str | Path) -> JobRecord:
 def read_part(path: str | Path, empty: Record) -> Record:
     """Return the record in a file, or `empty` if there is no such file.
 
-    Raises: UsageError if it is damaged or unreadable. To go on without it could repeat or overwrite
-        finished work.
+    Raises: UsageError if it is damaged, unreadable or of a later format. To go on without it could
+        repeat or overwrite finished work.
     """
     try:
         with open(path, "rb") as file:
-            return _parse(os.fsdecode(file.read(MAX_BYTES)), empty)
+            return _parse(os.fsdecode(file.read(MAX_BYTES)), empty, path)
     except (FileNotFoundError, NotADirectoryError):
         return empty
     except OSError as error:
@@ -198,17 +197,21 @@ def read_part(path: str | Path, empty: Record) -> Record:
     raise UsageError(f"expected hpcai's record of a job in {path}, got {problem}")
 
 
-def _parse(text: str, empty: Record) -> Record:
-    """Raises: ValueError."""
-    if isinstance(empty, JobRecord) and (of_0_6 := re.fullmatch(r"(?s)(\d+) (.+)", text)):
-        step = int(of_0_6[1])
-        return JobRecord(directory=of_0_6[2], began=step, saved=step + 1)
+def _parse(text: str, empty: Record, path: str | Path) -> Record:
+    """Raises: ValueError if the text is damaged; UsageError."""
     if isinstance(empty, JobRecord) and not text:
         # A batch script of the user's has made the file, maybe in an allocation that saved nothing.
         return empty
-    fields = json.loads(text)
-    # Every version has written this field. Others may be absent, or unknown to this version.
-    if not isinstance(fields, dict) or "checkpoint" not in fields:
+    fields = job_record_migration.fields_in(text)
+    if not isinstance(fields, dict):
+        raise ValueError
+    if fields.get("format", FORMAT) != FORMAT:
+        raise UsageError(
+            f"expected a job's record of format {FORMAT} in {path}, got format "
+            f"{short_repr(fields['format'])}; run the job with the newer hpcai that wrote it"
+        )
+    # Only this field is required, which tells a record from other JSON.
+    if "checkpoint" not in fields:
         raise ValueError
     values: dict[str, Any] = {}
     for name, default in empty._asdict().items():
@@ -221,18 +224,9 @@ def _parse(text: str, empty: Record) -> Record:
     return empty._replace(**values)
 
 
-def read_step_of_0_7(path: Path, job_file: str) -> int:
-    """Return the step that version 0.7 noted for a job in Trainer's output_dir; 0 if none."""
-    with contextlib.suppress(
-        FileNotFoundError, NotADirectoryError, ValueError, LookupError, TypeError
-    ):
-        return int(json.loads(path.read_bytes())[job_file])
-    return 0
-
-
 def write(path: str | Path, record: Record) -> None:
     """Replace a record, durably. Raises: OSError."""
-    text = json.dumps(record._asdict())
+    text = json.dumps({"format": FORMAT} | record._asdict())
     try:
         files.write_durably(Path(path), text)
     except OSError as error:

@@ -135,11 +135,6 @@ class Run:
         self._is_open = False
         self._running.__exit__(*error)
 
-    def __getattr__(self, name: str) -> Any:
-        """Return what a Run of version 0.3 had and its Job has now, such as `path`."""
-        # `self._job` would recurse here on an object that has no `_job` yet, as during a copy.
-        return getattr(vars(self).get("_job"), name)
-
     @property
     def comm(self) -> Communicator:
         """The ranks; after a failure, those that go on."""

@@ -49,7 +49,7 @@ class JobEnd(NamedTuple):
 
     From the record (common/job_record.py):
         client: what the last training of hpcai, Lightning or Trainer did: "stopped" for a signal,
-            "finished", "refused" a requeue, or just "began"; "" if there was none.
+            "finished", or just "began"; "" if there was none.
         can_resume: False if the stopped training was told never to resume.
         idle_time_limits, max_idle: the time limits reached since the last progress, this one
             included; and how many end the job.
@@ -130,14 +130,6 @@ RULES = (
         "the signal to stop came before {work} had begun",
     ),
     RequeueRule("the ranks cannot start", lambda end: end.problem, "finish", "error: {problem}"),
-    # Before the rules on 85, so that the refusal holds whatever the exit code is.
-    RequeueRule(
-        "a training under hpcai 0.7 refuses a requeue",
-        lambda end: end.client == "refused",
-        "finish",
-        "not requeued: {work} gets no further; see the lines above",
-        code=2,
-    ),
     # The program uses the signal as a time budget. A requeue would train from step 0 again. Only 0
     # shows that: a program that lets the stop through may load the checkpoint itself. With
     # --checkpoints the user has said that a restart resumes, whatever the first start was told.

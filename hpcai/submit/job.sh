@@ -27,10 +27,6 @@ become() { # COMMAND, with the user's variables
     exec "$@"
 }
 
-# Some sites announce the end by these. Scripts of version 0.6 do not trap them.
-trap 'signals+=USR2,' USR2
-trap 'signals+=XCPU,' XCPU
-
 say() { printf '%(%F %T)T hpcai: %s\n' -1 "$*"; }
 
 is_count() { [[ $1 =~ ^(0|[1-9][0-9]{0,8})$ ]]; }
@@ -324,8 +320,8 @@ run_training() { run training -m hpcai.train "$@" --resume auto; } # last, so th
 
 run_program() { run program "$@"; }
 
-# The script also sets checkpoints, restart_args, save_signal and signal_seconds. One of version 0.7
-# lacks save_command and checkpoint_order.
+# The script also sets checkpoints, restart_args, save_signal and signal_seconds, and may set
+# save_command and checkpoint_order.
 run_with_checkpoints() { run checkpoints "$@"; }
 
 run_resume_check() { # -m hpcai.torch OPTIONS: start it again, in this allocation, while it exits with 85

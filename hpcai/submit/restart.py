@@ -14,7 +14,7 @@ import shutil
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from hpcai.common import files, job_record
+from hpcai.common import files, job_record, job_record_migration
 from hpcai.common.job_record import PatternRecord
 from hpcai.common.torch_options import PLACEHOLDER
 from hpcai.errors import UsageError
@@ -55,14 +55,14 @@ class Restarts:
         self._command = command_digest
         record = search.read_record(self._log_dir, checkpoints)
         if record.job != job_file:
-            of_0_7 = job_record.read_part(f"{job_file}.pattern", PatternRecord())
             # A new job takes the order from the last one, but none of its verdicts: the user may
             # have mended the cause of a failure, or removed the checkpoints to start afresh.
             record = record._replace(checkpoint="", rejected=(), fallen_to=())
-            # A job that began under hpcai 0.7 keeps its order and its rejections across an upgrade.
-            # Its program has run since that record was written, so changed files count as its work.
-            if of_0_7.seen:
-                record = of_0_7._replace(is_running=True)
+            # But a job with a record of its own keeps its order and its rejections. Its program has
+            # run since that record was written, so changed files count as its work.
+            own = job_record.read_part(job_record_migration.pattern_file(job_file), PatternRecord())
+            if own.seen:
+                record = own._replace(is_running=True)
         self._listing = search.find(checkpoints, record, has_ended, trusts_times)
         self._record = record._replace(job=job_file)
         self._usable = [one for one in self._listing.found if one.version not in record.rejected]

@@ -190,7 +190,7 @@ def find(
     Each checkpoint gets a place, a known one from the record. `_in_order` breaks the ties.
     """
     found = matches(pattern)
-    # An unchanged checkpoint is not read again. Not strict: a record of 0.7 has no contents.
+    # An unchanged checkpoint is not read again. Not strict: a record may have no contents.
     known = dict(zip(record.seen, record.contents, strict=False))
     contents = {one: known.get(one.version) or _content(one) for one in found}
     places = _known_places(contents, record)

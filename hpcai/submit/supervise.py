@@ -18,7 +18,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from hpcai.common import job_record
+from hpcai.common import job_record, job_record_migration
 from hpcai.common.arguments import Parser, split_at_dashes
 from hpcai.common.job_record import JobRecord
 from hpcai.errors import UsageError
@@ -284,7 +284,7 @@ def _finish(
             job_record.write(report.job_file, record._replace(final_code=code))
         # After a failure a used record stays, since the scheduler may still requeue the job.
         elif code == 0 or not record.is_used:
-            for path in (report.job_file, f"{report.job_file}.pattern"):  # .pattern is 0.7's
+            for path in (report.job_file, job_record_migration.pattern_file(report.job_file)):
                 Path(path).unlink(missing_ok=True)
     yield from answer.assign(action="finish", code=code)
 

@@ -1,5 +1,5 @@
 """`BucketReducer` computes what the public reducers compute, and its counters keep the format of
-released checkpoints.
+stored checkpoints.
 """
 
 from typing import Any, NamedTuple

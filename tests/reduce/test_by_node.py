@@ -91,7 +91,7 @@ def test_error_feedback_delivers_everything_also_from_the_residuals_of_another_l
         state = reducer.init(data(0))
         delivered = np.zeros(N)
         state.memory[:] = data(comm.rank, step=10)
-        if name != "topk:0.05":  # int4 had owners in released versions
+        if name == "dynamiq:4":  # only its chunks have owners
             owed = data(comm.rank, step=11) / ranks
             state = state._replace(inner=ScatterState(0, 0, owed))
         for step in range(3):
@@ -100,10 +100,8 @@ def test_error_feedback_delivers_everything_also_from_the_residuals_of_another_l
         return delivered, total_residual(state, comm)
 
     results = on_nodes(hosts, program)
-    submitted = sum(
-        true_mean(ranks, step=step)
-        for step in (0, 1, 2, 10, *([11] if name != "topk:0.05" else []))
-    )
+    steps = (0, 1, 2, 10, 11) if name == "dynamiq:4" else (0, 1, 2, 10)
+    submitted = sum(true_mean(ranks, step=step) for step in steps)
     np.testing.assert_allclose(
         results[0][0] + np.mean([owed for _, owed in results], 0), submitted, atol=1e-5
     )

@@ -210,9 +210,8 @@ def test_residuals_of_another_layout_are_delivered_as_on_the_cpu(cupy):
     reducer = by_name("int8", 6)
 
     def init(x):
-        memory, owed = (device.on(namespace(x), values("normal", x.size, seed)) for seed in (1, 2))
-        state = reducer.init(x)
-        return state._replace(memory=memory, inner=combine.ScatterState(0, 0, owed))
+        memory = device.on(namespace(x), values("normal", x.size, 1))
+        return reducer.init(x)._replace(memory=memory)
 
     assert_bits_of_the_cpu("aabbcc", reducer._replace(init=init), cupy, steps_of(2_051, "normal"))
 

@@ -373,18 +373,6 @@ def test_power_sgd_factors_more_axes_as_a_matrix(shape, matrix):
     assert threads.run(2, program, shape) == threads.run(2, program, matrix)
 
 
-def test_power_sgd_continues_from_a_state_without_factors_of_convolutions():
-    comm = threads.alone()
-    matrix = (300, (20, 36))
-    before = power_sgd(2, [matrix])
-    x = data(0, 1030)
-    state = before.reduce(x.copy(), comm, before.init(x)).state
-    done = power_sgd(2, [(0, (8, 4, 3, 3)), matrix]).reduce(x.copy(), comm, state)
-    np.testing.assert_array_equal(done.mean[288:], before.reduce(x.copy(), comm, state).mean[288:])
-    np.testing.assert_allclose(done.mean + done.residual, x, atol=1e-5)
-    assert np.linalg.matrix_rank(done.mean[:288].reshape(32, 9)) == 2
-
-
 def test_power_sgd_with_feedback_delivers_all_in_the_end_and_knows_zero_and_nan():
     reducer = error_feedback(power_sgd(1, [(0, (20, 30))]))
 

@@ -1,4 +1,4 @@
-"""States that codec objects stored in 0.8, when they had kernels of their own, still load."""
+"""The stored states of codec objects load, also where a codec's state has another form."""
 
 import numpy as np
 import pytest
@@ -10,7 +10,7 @@ RANKS = 3
 
 
 def stored_state(name, codec_state, rank):
-    """Return a `state_dict` as 0.8 wrote it, with the residuals 0.5 and -0.5 on each rank."""
+    """Return a `state_dict` of format 1, with the residuals 0.5 and -0.5 on each rank."""
     settings = {"min_elements": 0, "warmup_steps": 0, "bucket_bytes": 25 << 20, "seed": 0}
     meta = {
         "format": 1,
@@ -27,7 +27,7 @@ def stored_state(name, codec_state, rank):
 @pytest.mark.promise
 @pytest.mark.parametrize(
     "name, codec_state",
-    # fp16 took `by_sum`, whose state differs from that of today's `by_scatter`.
+    # The state of fp16 is that of `by_sum`, and its reducer is `by_scatter`.
     [("bf16", None), ("fp16", None), ("fp8", [0, 0, None]), ("int8", [0, 0, None])],
 )
 def test_a_stored_residual_joins_the_next_mean(name, codec_state):

@@ -26,7 +26,7 @@ def result_of(program, name="", at=-1):
             yield step
             if step == at and run.comm.rank == run.comm.size - 1:
                 if name == "KILL" and step:
-                    wait_for((run.path / "checkpoints" / naming.name_of(step)).exists)
+                    wait_for((run._job.path / "checkpoints" / naming.name_of(step)).exists)
                 signal.raise_signal(signal.Signals[f"SIG{name}"])
 
     def until(steps, *limits):

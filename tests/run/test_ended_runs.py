@@ -105,7 +105,7 @@ def exits(run, loader):
 def is_preempted(run, loader):
     for _ in run.epochs(3):
         for _ in run.batches(loader, data="own"):
-            run.votes[signals.LEAVE] = 1
+            run._job.votes[signals.LEAVE] = 1
 
 
 BODIES = [steps, batches, epochs_in_a_variable, repeat, evaluate, leaves_its_first_step]
@@ -124,7 +124,7 @@ def test_a_dropped_run_is_freed(tmp_path, held, body, ranks):
         ):
             run.track(weights=weights)
             body(run, loader)
-        return [weakref.ref(one) for one in (weights, loader, run, run.events)]
+        return [weakref.ref(one) for one in (weights, loader, run, run._job.events)]
 
     for folder in (tmp_path, tmp_path, None):  # a fresh start, a resume, and no checkpoints
         for references in on_ranks(ranks, lambda comm, folder=folder: train(comm, folder)):

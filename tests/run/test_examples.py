@@ -47,10 +47,14 @@ def undisturbed(library):
 
 
 @pytest.mark.parametrize("library", ["numpy", "jax"])
-def test_an_example_adds_six_lines_and_is_on_the_page(library):
+def test_an_example_adds_six_lines(library):
     text = example(library).read_text()
     assert text.count("# added") <= 6
     assert not re.search(r"hpcai|\brun\.|reducer", single_process(library))
+
+
+def test_the_page_shows_the_example_in_jax():
+    text = example("jax").read_text()
     loop = text[text.index("reducer = ") :].partition("\n\n")[0]
     assert loop in (pages.DOCS / "training" / "own-loop.md").read_text()
 

@@ -88,7 +88,7 @@ def test_a_quota_that_others_fill_costs_only_what_one_checkpoint_replaces(
 )
 def test_a_timed_one_gives_up_the_last_room(tmp_path, monkeypatch, method, is_damaged, left):
     def in_step(run):
-        run.saver.finish()
+        run._job.saver.finish()
         clock[0] += 300
         if is_damaged and run.step == 8:
             (shard,) = tmp_path.glob("checkpoints/*5/shard*")
@@ -107,7 +107,7 @@ def test_a_timed_one_stays_if_the_next_may_fail_too(tmp_path, monkeypatch, has_g
     def body(run, make):
         state = run.track(state=[np.ones(5000)])
         for step in run.steps(10):
-            run.saver.finish()
+            run._job.saver.finish()
             clock[0] += 300
             if has_grown and step == 9:
                 state.append(np.ones(50_000))
@@ -143,11 +143,11 @@ def test_a_start_does_not_count_on_the_room_of_kept_checkpoints(tmp_path, monkey
 
 def test_the_votes_of_later_steps_write_it_again(tmp_path, monkeypatch):
     def in_step(run):
-        durable.append(run.saver.durable)
+        durable.append(run._job.saver.durable)
         if run.step < 3:
             run.request_checkpoint()
-        elif run.saver.in_flight:
-            wait_for(run.votes.any)
+        elif run._job.saver.in_flight:
+            wait_for(run._job.votes.any)
 
     limit(monkeypatch, 2)
     durable = []

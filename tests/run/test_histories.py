@@ -68,7 +68,7 @@ def start_on_threads(folder, ranks, every, ending, at):
                 if comm.rank == at % ranks and ending == "stop":
                     run.request_stop()
                 elif comm.rank == at % ranks:
-                    run.votes[signals.LEAVE] = 1
+                    run._job.votes[signals.LEAVE] = 1
             if run.step == TOTAL:
                 assert by_row.tolist() == [[TOTAL * row] * 2 for row in rows]
                 assert comm.allreduce(samples.copy())[0] == pytest.approx(TOTAL * ROWS)

@@ -120,7 +120,7 @@ def test_the_last_one_without_a_nan_stays(tmp_path, monkeypatch, times):
     def diverge(run):
         run["weights"][0] = np.nan
         if run.step == 4:
-            run.saver.finish()
+            run._job.saver.finish()
             fail_reads(monkeypatch, 2, naming.MANIFEST, times=times)
 
     train(tmp_path, 2)

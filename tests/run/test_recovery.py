@@ -134,7 +134,7 @@ def test_a_stall_at_the_end_repeats_no_step(tmp_path, monkeypatch, capsys):
 
 def test_a_checkpoint_that_a_failure_interrupted_is_written_again(tmp_path, monkeypatch):
     with hpcai.Run(tmp_path, threads.alone(), checkpoint_steps=1) as run:
-        monkeypatch.setattr(run.saver, "save", mock.Mock(side_effect=RankFailed("a stall")))
+        monkeypatch.setattr(run._job.saver, "save", mock.Mock(side_effect=RankFailed("a stall")))
         run.repeat(mock.Mock(), 2)
     assert saved(tmp_path) == [1, 2]
 

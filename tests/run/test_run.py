@@ -107,7 +107,7 @@ def test_one_ranks_signal_ends_all_with_a_checkpoint(tmp_path, vote, code):
             counts = run.track(counts=np.zeros(20, np.int64))
             for step in run.steps(9):
                 counts[step] += 1
-                run.votes[vote] = comm.rank == 1 and step == 3
+                run._job.votes[vote] = comm.rank == 1 and step == 3
 
     error = errors_of(3, program)
     assert (type(error), error.exit_code) == (Preempted, code)
@@ -596,7 +596,7 @@ def test_only_rank_0_prints(capsys):
 def test_the_least_settings_and_signals_in_any_spelling_are_taken():
     least = {"checkpoint_steps": 1, "checkpoint_minutes": 0.01, "keep_checkpoints": 1}
     run = hpcai.Run(None, threads.alone(), signals=[signal.SIGHUP, "sigusr2", "TERM"], **least)
-    assert run.settings.signals == ("HUP", "USR2", "TERM")
+    assert run._job.settings.signals == ("HUP", "USR2", "TERM")
 
 
 def test_a_commands_errors_name_flags_and_are_those_of_all_ranks():
@@ -626,7 +626,7 @@ def test_a_checkpoint_is_completed_and_reported_while_the_steps_go_on(tmp_path):
         run.request_checkpoint()
         for step in run.steps(4):
             if step in (1, 2):  # the shard is written, and then the manifest
-                wait_for(run.votes.any)
+                wait_for(run._job.votes.any)
     events = [call.args[0] for call in sink.event.call_args_list]
     reports = [(event.step, event.values) for event in events if event.kind == "checkpoint"]
     assert reports == [(3, {"saved": 1}), (4, {"saved": 4})]

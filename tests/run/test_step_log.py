@@ -53,7 +53,7 @@ def test_the_line_is_erased_for_other_output_and_at_the_end(monkeypatch, capsys,
             if step == 1:
                 run.print("a", 1)
             if step == 2:
-                run.events.warn("b")
+                run._job.events.warn("b")
     out, err = capsys.readouterr()
     frames = err.replace("\x1b[K", "").split("\r")[1:]
     assert frames == ["step 1/3", "", "step 2/3", "hpcai: warning: b\n", "step 3/3", ""]

@@ -27,7 +27,7 @@ def train(tmp_path, monkeypatch):
             weights = run.track(weights=np.ones(3))
             for _ in loop(run):
                 if run.step == crash_at:
-                    run.saver.finish()
+                    run._job.saver.finish()
                     raise Crash
                 weights[0] = np.nan if run.step >= nan_from else 1
                 run.comm.barrier()

@@ -32,7 +32,6 @@ ENDS = {
         "requeue",
         85,
     ),
-    "a refusal of 0.7": ({"client": "refused", "code": 85}, "finish", 2),
     "a time budget": ({"client": "stopped", "can_resume": False}, "finish", 0),
     "a warm start": ({"client": "stopped", "can_resume": False, "code": 85}, "requeue", 85),
     "a sweep swallows the stop": ({"client": "stopped"}, "requeue", 85),

@@ -147,13 +147,6 @@ def test_a_preemption_in_this_allocations_record_requeues(
     assert outcome[::2] == ((0, "requeue 41\n") if is_new else (code, ""))
 
 
-@pytest.mark.parametrize("code", [0, 85])
-def test_a_refusal_in_the_record_ends_the_job_with_any_exit_code(monkeypatch, tmp_path, code):
-    job_record.write("new", job_record.JobRecord(is_refused=True))
-    does = f'mv new "$HPCAI_JOB_FILE"; exit {code}'
-    assert script_run(monkeypatch, tmp_path, does, text=PROGRAM)[::2] == (2, "")
-
-
 def test_a_client_that_refuses_a_requeue_is_not_told_to_handle_usr1(monkeypatch, tmp_path):
     job_record.write("new", job_record.JobRecord(directory='"is_preempted": true', has_begun=True))
     does = (

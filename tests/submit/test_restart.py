@@ -222,12 +222,12 @@ def test_another_command_is_warned_that_it_continues_an_unfinished_job(beside_lo
     assert (code, record.name in err) == (2, True)
 
 
-def test_a_job_of_0_7_keeps_its_order_and_its_rejections(beside_logs):
+def test_a_job_with_a_pattern_record_of_its_own_keeps_its_order_and_its_rejections(beside_logs):
     for name, at in (("a", 9), ("b", 1), ("c", 2)):
         save(name, at)
     a, b, c = (one.version for one in sorted(search.matches("*")))
-    of_0_7 = {"checkpoint": "b", "seen": [a, b, c], "starts": [b], "rejected": [c], "saved": 0}
-    Path("../logs/job.pattern").write_text(json.dumps(of_0_7))
+    fields = {"checkpoint": "b", "seen": [a, b, c], "starts": [b], "rejected": [c], "saved": 0}
+    Path("../logs/job.pattern").write_text(json.dumps(fields))
     assert decide("start")[0] == "b"
 
 
@@ -283,6 +283,18 @@ def allocation(capsys, monkeypatch, tmp_path):
         return script_run(monkeypatch, tmp_path, 'exec "${@:4}"', text=text, **more)
 
     return start
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize(
+    "options, newest", [([], "2.chk"), (["--checkpoint-order=time"], "1.chk")], ids=["auto", "time"]
+)
+def test_the_checkpoint_order_decides_from_which_the_program_restarts(allocation, options, newest):
+    save("2.chk", at=100)
+    save("1.chk", at=200)
+    code, log, _ = allocation('echo "$1" > resumed', "--restart-args={checkpoint}", *options)
+    assert code == 0, log
+    assert Path(Path("resumed").read_text().strip()).name == newest
 
 
 WORKS = "touch bin/ready; while :; do sleep 0.1; done"

@@ -73,7 +73,7 @@ def test_a_program_for_torchrun_runs_as_over_gloo_and_resumes_on_other_ranks(tmp
     assert resumed["weights"] == pytest.approx(seen["weights"])
 
 
-OLD = """
+SPAWNING = """
 import argparse, torch.multiprocessing as mp
 
 def worker(rank, size):
@@ -92,8 +92,8 @@ mp.spawn(worker, args=(2,), nprocs=2)
 """
 
 
-def test_an_old_program_gets_its_local_rank_and_the_ranks_replace_its_processes(tmp_path):
-    code, out, err = run_source(2, OLD, tmp_path, "--compress", "bf16")
+def test_a_spawning_program_gets_its_local_rank_and_the_ranks_replace_its_processes(tmp_path):
+    code, out, err = run_source(2, SPAWNING, tmp_path, "--compress", "bf16")
     assert sorted(out.splitlines()) == [
         "0 0 ProcessGroupHpcai True",
         "1 1 ProcessGroupHpcai True",

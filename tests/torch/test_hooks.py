@@ -13,6 +13,7 @@ import hpcai.torch  # noqa: E402
 from hpcai.comm import threads  # noqa: E402
 from hpcai.errors import CheckpointError, UsageError  # noqa: E402
 from hpcai.reduce import (  # noqa: E402
+    ErrorFeedbackState,
     advice,
     codec_table,
 )
@@ -346,13 +347,26 @@ def test_the_stripes_of_a_residual_are_stored_without_the_zeros_between():
 
 @pytest.mark.promise
 @pytest.mark.parametrize("hosts", ["aaa", "aab", "abab"])
-def test_a_released_state_with_owners_of_chunks_loses_nothing(hosts):
+@pytest.mark.parametrize("is_own", [False, True])
+def test_a_stored_state_with_owners_of_chunks_loses_nothing(hosts, is_own):
     def state(rank):
         owed = {"size": 60_000, "start": 20_000 * rank, "values": torch.full((20_000,), 0.5)}
         return {"memory": torch.ones(60_000), "inner": {"first": 0, "second": 0, "owed": owed}}
 
-    _, left_out, residual = reduced_on_nodes(hosts, {"w": list(map(state, range(3)))}, [0])
+    saved = {"w": list(map(state, range(3)))}
+    _, left_out, residual = reduced_on_nodes(hosts, saved, [0], is_own=is_own)
     np.testing.assert_allclose(residual, left_out + 1.5, atol=1e-5)
+
+
+def test_a_stored_state_with_owners_of_chunks_loads_within_a_composed_state():
+    scattered = {"first": 7, "second": 3, "owed": torch.full((4,), 0.5)}
+    initial = (0, ErrorFeedbackState(np.zeros(4, np.float32), 0))
+    saved = (9, {"memory": torch.ones(4), "inner": scattered})
+    without_feedback, state = compressed.from_state_dicts(
+        (0, initial), [(scattered, saved)] * 2, 0, 2
+    )
+    steps, (residual, calls) = state
+    assert (without_feedback, steps, calls, residual.tolist()) == (7, 9, 7, [2] * 4)
 
 
 def sharded_gradient(compress, dtype=torch.float32, divisor=None):

@@ -72,7 +72,6 @@ def test_a_copy_starts_without_residuals(monkeypatch):
     loss(net, own_share(batches(1)[0])).backward()
     optimizer.step()
     assert optimizer.residuals.state_dict()
-    assert optimizer.memories is optimizer.residuals  # the released name
     assert not copy.deepcopy(optimizer).residuals.state_dict()
 
 

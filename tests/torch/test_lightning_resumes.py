@@ -89,7 +89,7 @@ def test_a_set_up_is_equal_after_a_restart_or_was_warned_of(row, name, ranks):
 @pytest.mark.timeout(1500)
 @pytest.mark.parametrize(
     "name, ranks",
-    [("other_batch_size", 2), ("other_seed", 2), ("other_ranks", 1), ("checkpoint_of_0_6", 1)],
+    [("other_batch_size", 2), ("other_seed", 2), ("other_ranks", 1), ("unsaved_position", 1)],
 )
 def test_a_position_that_does_not_fit_is_warned_of_at_the_resume(row, name, ranks):
     assert "step 4: warning: the checkpoint has no position" in texts(row / "4", "said")[0]
@@ -161,7 +161,7 @@ def test_a_stored_generator_is_unpacked_with_a_limit(damage):
     def stored(packed):
         return base64.b64encode(packed).decode()
 
-    text = repr(random.Random(1).getstate()).encode()  # as 0.6 and 0.7 wrote it
+    text = repr(random.Random(1).getstate()).encode()  # as checkpoints hold it
     generator = random.Random(2)
     _decode_into(generator, stored(zlib.compress(text)))
     assert generator.random() == random.Random(1).random()

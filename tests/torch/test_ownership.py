@@ -92,7 +92,7 @@ def test_a_requeue_does_not_go_back_to_the_checkpoint_that_the_command_names(sta
     assert column(starts, "first") == [[0], [2], [5]]
 
 
-@story("link_of_0_7")
+@story("link_without_a_record")
 def test_a_link_without_a_record_resumes_and_is_removed_at_the_end(starts):
     assert column(starts, "first") == [[0], [3], [5]]
     assert not leftovers(starts[2])

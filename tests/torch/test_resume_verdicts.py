@@ -48,7 +48,7 @@ DIFFER_OTHERWISE = ("trainer-unsaved_average",)
 END_IN_THE_SAVE = ("trainer-crash", "trainer-leave")
 """These end the program while it saves, so no step follows and the check gives no verdict."""
 
-UNFIT_POSITIONS = ("other_batch_size", "other_seed", "other_ranks", "checkpoint_of_0_6")
+UNFIT_POSITIONS = ("other_batch_size", "other_seed", "other_ranks", "unsaved_position")
 
 FOR_ONE_RANK = {"generator_and_workers", "two_shuffled", "two_shuffled_with_time"}
 """Lightning cannot give a sampler to a loader whose `shuffle` is a positional argument."""

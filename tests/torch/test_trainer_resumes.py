@@ -309,7 +309,7 @@ def test_a_job_that_has_left_in_on_save_is_given_that_checkpoint(tmp_path, monke
     folder.finish()
 
 
-def test_a_job_of_0_7_is_given_its_checkpoint(tmp_path, monkeypatch):
+def test_a_job_whose_step_is_noted_without_a_record_is_given_its_checkpoint(tmp_path, monkeypatch):
     folder = folder_with(tmp_path, {5: "{}", 9: "{}"})
     (tmp_path / "_hpcai-job.json").write_text(json.dumps({f"{tmp_path}/first": 5}))
     monkeypatch.setenv("HPCAI_JOB_FILE", f"{tmp_path}/second")

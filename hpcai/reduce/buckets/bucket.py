@@ -427,7 +427,7 @@ class BucketReducer:
 
     def shared_arrays(self) -> list[Array]:
         """Return the state arrays that are equal on all ranks, such as PowerSGD's factors."""
-        # Checkpoints number them by position, and old ones have no factors of reshaped arrays.
+        # Checkpoints number them by position. The factors of reshaped arrays are optional, so last.
         states = [part.state for part in self.parts]
         first = [state.matrices if isinstance(state, Factors) else state for state in states]
         last = [state.reshaped for state in states if isinstance(state, Factors)]
@@ -461,7 +461,7 @@ class BucketReducer:
         Each part is (steps, state), or (steps, (None, state)) with error feedback. A single part is
         not wrapped in a tuple of parts.
 
-        Released checkpoints have this nesting, that of the composed public reducers.
+        That is the nesting of the composed public reducers.
         """
         forms = []
         for part in self.parts:

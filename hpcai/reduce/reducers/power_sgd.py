@@ -41,7 +41,7 @@ BLOCK_ELEMENTS = 1 << 16
 class Factors(NamedTuple):
     """The state of `power_sgd` if it factors arrays of three or more axes.
 
-    Versions before 0.3 stored only the tuple `matrices`, so the two kinds of Q's are kept apart.
+    Stored states hold these field names, so they cannot change.
 
     Attributes:
         matrices: the Q's of the arrays with two axes.
@@ -103,14 +103,6 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
     def state_of(qs: tuple[Array, ...]) -> State:
         return Factors(qs[: len(plain)], qs[len(plain) :]) if reshaped else qs
 
-    def qs_of(state: State, x: Array) -> tuple[Array, ...]:
-        """Return the Q of each matrix; the initial ones for those that an old state lacks."""
-        if not reshaped:
-            return tuple(state)
-        if not isinstance(state, Factors):
-            state = init(x)._replace(matrices=state)
-        return (*state.matrices, *state.reshaped)
-
     def matrix_views(x: Array) -> list[Array]:
         return [x[start : start + prod(shape)].reshape(shape) for start, shape in matrices]
 
@@ -162,7 +154,8 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
         `state` holds the Q of each matrix from the previous step. Elements outside of the factored
         matrices are averaged exactly. Collective.
         """
-        state = qs_of(state, x)
+        if reshaped:
+            state = (*state.matrices, *state.reshaped)
         if namespace(x) is not np:
             return keep_on_gpu(x, residual, comm, state)
         xs = matrix_views(x)  # the gradient's matrices, and in the end their means

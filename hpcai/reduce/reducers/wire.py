@@ -8,8 +8,6 @@ import zlib
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-import numpy as np
-
 from hpcai.comm.algorithms import compressed
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.base.layout import NodeLayout
@@ -23,7 +21,6 @@ from hpcai.ops.wire import STOCHASTIC, record_bytes
 from hpcai.reduce.reducers import by_node
 from hpcai.reduce.reducers.combine import (
     NEGLIGIBLE_BYTES,
-    ScatterState,
     by_gather,
     reduce_with_residual,
     zero_residual,
@@ -79,8 +76,6 @@ def by_wire(form: str, codec: Codec | None, starts: Sequence[int], seed: int) ->
 
     @takes(x="f32 n", residual="f32 n", writes="x residual")
     def keep(x: Array, residual: Array, comm: Any, state: State) -> Reduced:
-        if isinstance(state, ScatterState):
-            residual += np.float32(comm.size) * state.owed
         if hasattr(comm, "compressed_mean"):
             # A residual from another layout has values where this rank encodes nothing.
             bounds = [by_node.EMPTY, *residual_slices(comm.layout, comm.rank, call_of(x.size))]
@@ -90,8 +85,6 @@ def by_wire(form: str, codec: Codec | None, starts: Sequence[int], seed: int) ->
         return mean(x, residual, comm, state)
 
     def mean(x: Array, residual: Array | None, comm: Any, state: State) -> Reduced:
-        if isinstance(state, ScatterState):  # as versions before 0.3 stored it
-            state = state.first
         if not hasattr(comm, "compressed_mean"):
             if codec is None:
                 raise TypeError(

@@ -67,7 +67,7 @@ class Epochs:
         self.outer_epoch: int | None = None  # that of `Run.epochs`, unless a loop counts its own
         self.plans: dict[str, list[Any]] = {}  # by a loop's place, as in a checkpoint
         self._saved_plans: dict[str, list[Any]] = {}
-        self.fills: str | None = None  # the older release whose rule finds missing values
+        self.fills: str | None = None  # the rule for missing values, unless it is the default
         self.replays = WrapperHistory()
         self._is_last: bool | None = False  # None while only the feed can tell
         self._epoch = 0
@@ -93,7 +93,7 @@ class Epochs:
         return bool(self._is_last)
 
     def resume(self, plans: dict[str, list[Any]], fills: str | None) -> None:
-        """Take the plans of a checkpoint, and its rule for missing values if that is an old one."""
+        """Take the plans of a checkpoint, and its rule for missing values if it names one."""
         # `plans` goes into the next checkpoint. Each saved plan is compared once, and then dropped.
         self.plans = dict(plans)
         self._saved_plans = dict(plans)
@@ -122,9 +122,9 @@ class Epochs:
         self.replays.longest_pass = read("longest_pass") or 0
 
     def keep_fill_rule(self, *values: Any) -> None:
-        """Let the loaders among these values read as in the release that began the run.
+        """Let the loaders among these values find missing values by the checkpoint's rule.
 
-        Releases differ in which values of a file count as missing, and a resume must not change the
+        Rules differ in which values of a file count as missing, and a resume must not change the
         data under a run.
         """
         if not self.fills:
@@ -170,7 +170,7 @@ class Epochs:
         self._loop = loop
         self._outer = outer
         if loop.data is not None:
-            # A state's keys tell the kind of feed. Older checkpoints have no "setup".
+            # A state's keys tell the kind of feed, but for "setup", which is optional.
             if (loop.data.keys() ^ feed.state().keys()) - {"setup"}:
                 former = "shared" if "seed" in loop.data else "own"
                 raise CheckpointError(
@@ -182,8 +182,8 @@ class Epochs:
             feed.from_state(loop.data)
         state = feed.state()
         self._warn_of_replaced(epochs_before, state["epoch"])
-        # Checkpoints of version 0.3 have no `batch_index`, and a new loop has none either. Then a
-        # continued or replayed feed has counted. Dividing is last, as uneven batches make it wrong.
+        # If the record has no `batch_index`, as a new loop's, a continued or replayed feed has
+        # counted. Dividing is last, as uneven batches make it wrong.
         index = loop.batch_index or feed.index or state["position"] // (feed.batch or 1)
         feed.index = index if state["position"] else 0
         if is_new:

@@ -136,7 +136,7 @@ def start_workers(data_loaders: Iterable[Any], epoch: int) -> None:
 class LoaderPart:
     """A part, whose value is a number or the state of a generator.
 
-    The fields are what a checkpoint holds. Version 0.7 reads them too, and refuses any other.
+    The fields are what a checkpoint holds.
 
     A part that is read from a checkpoint has this base class, since it has no object yet.
 
@@ -151,7 +151,9 @@ class LoaderPart:
             this pass, and so has continued from the checkpoint's value.
         first_number, number: what the wrapper first gave to `set_epoch`, ever and in a pass.
         stride: by how much `number` has grown in each pass; 0 if unevenly, None if unknown.
-        calls, is_counted: of version 0.7; see old_wrappers.py.
+        calls: how many numbers the wrapper gave in a pass whose counters the checkpoint lacks; 0
+            after any other pass. See pass_rules.py.
+        is_counted: whether such a counter has made the numbers.
     """
 
     kind: str

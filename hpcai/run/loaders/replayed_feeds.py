@@ -180,7 +180,7 @@ class ReplayFeed(BatchFeed):
     def from_state(self, state: dict[str, Any]) -> None:
         """Skip the batches that were taken, while the generators are as the program seeded them."""
         position = state["position"]
-        # Older checkpoints have no setup, and get no warning.
+        # A state without a setup gets no warning.
         has_setup = self._has_setup(state.get("setup", self._setup))
         # Between two epochs a new order repeats or misses nothing.
         if position and not has_setup:

@@ -35,7 +35,7 @@ from hpcai.run.loaders.loader_parts import (
     namespaces_of,
     start_workers,
 )
-from hpcai.run.loaders.old_wrappers import RULE, OldPass
+from hpcai.run.loaders.pass_rules import OUTER_EPOCH, PLAIN, SEEDED, CorrectedPass
 from hpcai.run.loaders.replayed_feeds import END, MAX_FEEDS, ReplayFeed, Replays
 from hpcai.run.tracked import generators
 
@@ -94,14 +94,14 @@ class WrapperHistory(Replays):
     """What the feeds of a run share, with the latest pass of each wrapper. Nothing is collective.
 
     Attributes:
-        stored_rule: the rule of the release that began the checkpoint's epoch (old_wrappers.py).
+        stored_rule: the rule by which the checkpoint's epoch began (pass_rules.py).
         rule: the rule by which the open pass is made, and by which a resume must finish it.
         records, saved: by feed, the latest pass of this start and of the checkpoint.
         open: the feed whose pass has begun and not ended.
         longest_pass: the most steps that a pass has had, in any start.
     """
 
-    stored_rule = rule = RULE
+    stored_rule = rule = PLAIN
     open: WrapperFeed | None = None
     longest_pass = 0
     _is_calling = False
@@ -213,12 +213,9 @@ class WrapperHistory(Replays):
                 part.restore(epoch)
 
     def end_pass(self) -> None:
-        """End the pass that is open, if there is one.
-
-        An older release's rule holds for one pass only.
-        """
+        """End the pass that is open, if there is one. A stored rule holds for one pass only."""
         feed, self.open = self.open, None
-        self.rule = RULE
+        self.rule = PLAIN
         if feed:
             with self.calling():
                 feed.end_pass()
@@ -239,7 +236,7 @@ class WrapperFeed(ReplayFeed):
     """An iterable that holds DataLoaders. `record` is that of its latest pass."""
 
     _replays: WrapperHistory
-    _old: OldPass | None = None
+    _corrected: CorrectedPass | None = None
     _skipped_epochs = 0  # those of its loop that an earlier start has made
     _is_skipping = False  # in a whole replay; `_is_replay` holds only up to its first batch
 
@@ -255,8 +252,10 @@ class WrapperFeed(ReplayFeed):
             self._replays.end_pass()
 
     def _has_setup(self, setup: list[Any]) -> bool:
-        """Stored generator states give the order. Only that of 0.6 follows PyTorch's seed."""
-        return setup == self._setup if self._replays.stored_rule == "0.6" else setup[0] == self.size
+        """Stored generator states give the order. Only that of SEEDED follows PyTorch's seed."""
+        return (
+            setup == self._setup if self._replays.stored_rule == SEEDED else setup[0] == self.size
+        )
 
     def _follows_epoch(self) -> bool:
         """Return whether the program or the run gives a part its epoch, which no restart resets."""
@@ -306,9 +305,9 @@ class WrapperFeed(ReplayFeed):
         self._start_workers()
         with history.calling():
             self._give_values()
-            # Only the first pass after a resume can follow an older release's.
+            # Only the first pass after a resume may need corrections.
             if self._is_replay or self._skipped_epochs:
-                self._begin_old_pass()
+                self._begin_corrections()
         if self._is_replay:
             # A checkpoint within this pass must name the rule by which the pass began.
             history.rule = history.stored_rule
@@ -348,12 +347,12 @@ class WrapperFeed(ReplayFeed):
         generators.set_global_states(self.record.streams)
 
     def _first_batch(self) -> tuple[Any, Iterator[Any]]:
-        """Return the first batch and the iterator. Only an epoch of 0.6 gets the run's seed."""
-        with self._seeding() if self._replays.rule == "0.6" else contextlib.nullcontext():
+        """Return the first batch and the iterator. Only a SEEDED pass gets the run's seed."""
+        with self._seeding() if self._replays.rule == SEEDED else contextlib.nullcontext():
             batches = iter(self.loader)
             first = next(batches, END)
-        if self._old:
-            self._old.has_batch = True
+        if self._corrected:
+            self._corrected.has_batch = True
         return first, batches
 
     def _start_workers(self) -> None:
@@ -370,18 +369,17 @@ class WrapperFeed(ReplayFeed):
             start_workers(itertools.compress(data_loaders, had_workers), self._epoch)
         self.record.has_workers = [*map(has_workers, data_loaders)]
 
-    def _begin_old_pass(self) -> None:
-        """Correct this pass if the checkpoint is an older release's.
-
-        0.7 stored the same name of the rule as this release, and is known by `calls`, which this
-        release leaves at 0 outside such a pass.
-        """
+    def _begin_corrections(self) -> None:
+        """Correct this pass if the checkpoint has another rule, or lacks the wrapper's counters."""
         rule = self._replays.stored_rule
-        if rule != RULE or any(part.calls for part in self.record.parts):
-            self._old = OldPass(self._within, rule, self._epoch, self._is_replay, self._warn)
-            # A stored record is of a later release, which has warned and saved the shuffle since.
-            if rule == "0.5" and self._is_replay and not self._is_resumed:
-                self._old.warn_of_shuffle(self.record.parts)
+        if rule == PLAIN and not any(part.calls for part in self.record.parts):
+            return
+        self._corrected = CorrectedPass(
+            self._within, rule, self._epoch, self._is_replay, self._warn
+        )
+        # A stored record is of an earlier resume, which has warned and saved the shuffle since.
+        if rule == OUTER_EPOCH and self._is_replay and not self._is_resumed:
+            self._corrected.warn_of_shuffle(self.record.parts)
 
     def find_parts(self) -> list[Any]:
         """Return the wrapper's parts. A new object takes the history of the one in its place.
@@ -481,8 +479,8 @@ class WrapperFeed(ReplayFeed):
         # An unseen set_epoch(0) is no loss to a sampler that only shuffles.
         only_shuffles = getattr(target.set_epoch, "__qualname__", "") == _SHUFFLE_ONLY
         is_watched = epoch_calls.is_watched(type(target), self._replays.after_call)
-        # Version 0.6 told all parts, so a resume of its checkpoint goes on telling them.
-        if not (is_watched or only_shuffles or self._replays.stored_rule == "0.6"):
+        # SEEDED tells all parts, so a resume of its checkpoint goes on telling them.
+        if not (is_watched or only_shuffles or self._replays.stored_rule == SEEDED):
             self._warn(_UNSEEN_WARNING.format(part.kind))
             return False
         # Without an attribute, a number that was given before the watch began cannot be seen.
@@ -493,14 +491,15 @@ class WrapperFeed(ReplayFeed):
     def after_call(self, part: EpochPart, number: int) -> None:
         """Note a call of `set_epoch` within the pass, and warn of a count that has begun again."""
         with self._replays.calling():
-            due = self._old.follow(part, number) if self._old else self._follow(part, number)
+            follow = self._corrected.follow if self._corrected else self._follow
+            due = follow(part, number)
         # Only the first call of a pass is compared and stored.
         if part.is_called:
             return
         # A wrapper that always gives the same number has no count. After one epoch that is unknown.
         may_be_count = part.number != part.first_number or self._epoch == 1
         is_first_again = self._is_resumed and may_be_count and due == part.first_number
-        is_behind = part.is_counted and due <= part.number  # a count of 0.7 that was not moved on
+        is_behind = part.is_counted and due <= part.number  # a lost count that was not moved on
         # A replay rightly repeats the number of its pass.
         if (is_first_again or is_behind) and not self._is_replay:
             self._warn(COUNTS_AGAIN_WARNING)
@@ -535,21 +534,21 @@ class WrapperFeed(ReplayFeed):
     def end_pass(self) -> None:
         """Note the parts' values, and let go of the program's objects."""
         parts = self.find_parts()
-        if self._old:
-            self._old.end(parts, self._skipped_epochs)
+        if self._corrected:
+            self._corrected.end(parts, self._skipped_epochs)
         for part in parts:
             part.finish()
             part.feed = self._key
         # Only a replay of this pass needs them, so a checkpoint between passes leaves them out.
         self.record.streams = {}
-        self._old = None
+        self._corrected = None
         self._within = []
 
 
 class GeneratorFeed(WrapperFeed):
     """A plain DataLoader with a generator that the run does not seed, and so has to restore.
 
-    Seeding it too would change the order of the epochs that earlier releases have begun. In all
+    Seeding it too would change the order of the epochs that checkpoints have begun. In all
     else the pass is a ReplayFeed's.
     """
 

@@ -3,9 +3,8 @@
 `range(epochs)` and `range(first, epochs)` make the same calls of `Run` after a restart, so only the
 program's own variables tell which iteration a call belongs to.
 
-This module only serves programs that were written before `Run.epochs`, and that leave out finished
-epochs and batches themselves, or pass an early stop. Teach it nothing more.
-docs/reference/run-guesses.md describes the rule.
+This module only serves programs without `Run.epochs` that leave out finished epochs and batches
+themselves, or pass an early stop. Teach it nothing more. docs/reference/run.md describes the rule.
 """
 
 from __future__ import annotations
@@ -37,14 +36,12 @@ class LoopSite(NamedTuple):
     Attributes:
         place: "FUNCTION@OFFSET/" for each call since `with Run`. FUNCTION is a checksum of its
             operations, which comments, names and the values of constants leave unchanged.
-        former_place: the same, as the checkpoints of version 0.3 have it.
         outer: the integer variables of the `for` statements around it, such as the epoch.
         labels: the `for` variables that are numpy's integers, words or paths. A path has a slash.
         sliced_epochs: the lengths of the shuffled DataLoaders of a function that uses `islice`.
     """
 
     place: str = ""
-    former_place: str = ""
     outer: Sequence[int] = ()
     labels: Sequence[str] = ()
     sliced_epochs: Sequence[int] = ()
@@ -62,17 +59,12 @@ def of_loop(caller: FrameType, entered: CallStack) -> LoopSite:
     Frames and `for` statements outside `with Run` are left out: they do not change within a run.
     """
     place = ""
-    former_checksum = 0
-    former_lines = []
     values: list[Any] = []
     for frame, line in traceback.walk_stack(caller):
         code = frame.f_code
         # Every second byte is an opcode. Without arguments and line numbers, the place survives new
         # comments and renamed variables.
         place = f"{zlib.crc32(code.co_code[::2])}@{frame.f_lasti}/{place}"
-        # Exactly the formula of version 0.3, or the places in its checkpoints would not match.
-        former_checksum = zlib.crc32(code.co_code + code.co_linetable, former_checksum)
-        former_lines.append(line - code.co_firstlineno)
         with_line = entered.get((id(frame), code))
         names = _for_variables(code, with_line or code.co_firstlineno, frame.f_lasti, line)
         values += map(variables_of(frame).get, names)
@@ -88,7 +80,7 @@ def of_loop(caller: FrameType, entered: CallStack) -> LoopSite:
     sliced_epochs = [len(value) for value in variables.values() if _is_shuffled(value)]
     # With `drop_last`, a small dataset has no batch, and so no epoch into which to skip.
     sliced_epochs = [length for length in sliced_epochs if length]
-    return LoopSite(place, f"{former_checksum}@{former_lines}/", outer, labels, sliced_epochs)
+    return LoopSite(place, outer, labels, sliced_epochs)
 
 
 def variables_of(frame: FrameType) -> dict[str, Any]:

@@ -1,8 +1,7 @@
 """Keeps the records of a counted outer loop, such as `for epoch in range(N)`, at a constant size.
 
 A record of a finished iteration also stands for earlier ones that differ only in a counter. The
-first and the latest iterations keep their own records, and the ranges are stored beside the
-records. So older releases read the checkpoint too: they pass a loop that has no record.
+first and the latest iterations keep their own records.
 
 Without merging, each iteration adds about 400 bytes to every manifest, and checkpoints fail after
 about 27,000 iterations. A *counter* is an integer `for` variable around a loop, one of
@@ -22,7 +21,10 @@ from hpcai.errors import CheckpointError
 from hpcai.run.loops.loop_record import LoopRecord
 
 KEPT_ITERATIONS = 8
-"""So many of the latest finished iterations of a counter keep their records, for older releases."""
+"""So many of the latest finished iterations of a counter keep their records.
+
+Short loops are thus never merged, and resume after an edit of nested counters too.
+"""
 
 
 class CountedLoops:
@@ -37,11 +39,7 @@ class CountedLoops:
         return record in self._ranges
 
     def state(self, records: Sequence[LoopRecord]) -> list[list[int]]:
-        """Return a row for each range: the record's index, the counter, start, stop and step.
-
-        The rows are stored apart from the records, since older releases refuse unknown fields
-        there.
-        """
+        """Return a row for each range: the record's index, the counter, start, stop and step."""
         return [
             [index, counter, values.start, values.stop, values.step]
             for index, record in enumerate(records)

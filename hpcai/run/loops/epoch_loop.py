@@ -130,7 +130,7 @@ class EpochLoop:
         self.tracked_in_epoch: set[str] = set()
         self.tracked_before_loop: set[str] = set()
         self._digest: str = data["items"]  # of the items that were begun
-        # See MAX_MARKS. New records and older checkpoints have none.
+        # See MAX_MARKS. A record may have none, as a new one has.
         self._marks: list[str] = data.get("marks", "").split()
 
     def require_same_items(self) -> None:

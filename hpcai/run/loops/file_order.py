@@ -13,9 +13,10 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Hashable, Mapping, Sequence
 
+from hpcai.comm import Communicator
 from hpcai.errors import CheckpointError
 from hpcai.run.loops.loop_record import LoopRecord
-from hpcai.run.loops.loops import NEW_FILE_WARNING, TEMPORARY_NAME, LoopHistory
+from hpcai.run.loops.loops import NEW_FILE_WARNING, TEMPORARY_NAME, LoopHistory, contents_of
 
 _FILE_NAME = re.compile(r"/|\.[A-Za-z]\w*$")
 
@@ -23,14 +24,9 @@ _FILE_NAME = re.compile(r"/|\.[A-Za-z]\w*$")
 class FileOrder:
     """Compares the files of a resumed program with the checkpoint's. The same on all ranks."""
 
-    def __init__(
-        self,
-        history: LoopHistory,
-        contents_of: Callable[[list[str]], dict[str, str]],
-        warn: Callable[[str], None],
-    ):
+    def __init__(self, history: LoopHistory, comm: Communicator, warn: Callable[[str], None]):
         self._history = history
-        self._contents_of = contents_of
+        self._comm = comm
         self._warn = warn
         # A copy, since the history's contents are updated as this start meets the files.
         self._saved_contents = dict(history.contents)
@@ -111,7 +107,7 @@ class FileOrder:
             return False
         then = {path: self._saved_contents.get(path) for path in saved.paths}
         # Without a saved digest, a file that is gone would equal the checkpoint's empty one.
-        return any(then.values()) and self._contents_of(saved.paths) == then
+        return any(then.values()) and contents_of(saved.paths, self._comm) == then
 
     def _was_removed(self, saved: LoopRecord, loop: LoopRecord) -> bool:
         """Return whether the record's file is gone, and the loop's own record comes later.
@@ -122,7 +118,7 @@ class FileOrder:
         is_early = any(one.labels == loop.labels and _is_beside(one, loop) for one in ahead)
         # A path that had no content then, such as a URL, only seems to be gone.
         had_content = any(map(self._saved_contents.get, saved.paths))
-        return is_early and had_content and not any(self._contents_of(saved.paths).values())
+        return is_early and had_content and not any(contents_of(saved.paths, self._comm).values())
 
 
 def _file_of(loop: LoopRecord) -> str:

@@ -53,7 +53,6 @@ class LoopRecord:
     @property
     def kind(self) -> str:
         """The method of Run that makes the loop; "steps" also for `repeat`."""
-        # Not a field, since older releases refuse a record with unknown fields.
         if self.data and "done" in self.data:
             return "epochs"
         return "batches" if self.has_batches else "steps"

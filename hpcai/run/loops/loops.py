@@ -1,7 +1,7 @@
 """The loops of a program, as its checkpoints record them.
 
 A resumed program starts at its top. It catches up by passing the loops that have ended, until it
-arrives at the loop of its checkpoint. docs/reference/run.md and run-guesses.md state the rules.
+arrives at the loop of its checkpoint. docs/reference/run.md states the rules.
 
 A loop's *place* is its name, or else the statement that calls it (see call_site.py). A *round* is
 one call of that statement, as in one iteration of a plain `for` around it. A *branch* is a run that
@@ -19,6 +19,7 @@ from pathlib import PurePath
 from typing import Any
 
 from hpcai.checkpoint.shards import checksum
+from hpcai.comm import Communicator
 from hpcai.common.text import common_prefix
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.run.loops.counted_loops import CountedLoops
@@ -92,31 +93,23 @@ class LoopHistory:
         self._latest_statement = ""
         self._skipped_names: dict[str, LoopRecord] = {}  # of finished loops that were not called
 
-    def resume(
-        self, about: Mapping[str, Any], contents: dict[str, str], step: int, is_branch: bool
-    ) -> None:
-        """Begin to catch up with a checkpoint. Those of version 0.2 have no records."""
-        for fields in map(dict, about.get("loops", [])):
-            if "lines" in fields:  # of version 0.3
-                fields["place"] = f"{fields.pop('code')}@{fields.pop('lines')}/"
-            # Older checkpoints hold long labels whole, which would not match this start's digests.
-            fields["labels"] = [shortened(label) for label in fields.get("labels", [])]
-            self.ahead.append(LoopRecord(**fields))
-        self.counted.resume(self.ahead, about.get("merged_loops", []))
+    def resume(self, about: Mapping[str, Any], step: int, is_branch: bool) -> None:
+        """Begin to catch up with a checkpoint, which may have no records."""
+        self.ahead = [LoopRecord(**fields) for fields in about["loops"]]
+        self.counted.resume(self.ahead, about["merged_loops"])
         self._saved_places = {loop.place for loop in self.ahead}
-        self._saved_contents = contents
+        self._saved_contents: dict[str, str] = about["contents"]
         # A copy, since this start overwrites the digests, and `_by_path` compares old with new.
-        self.contents = dict(contents)
+        self.contents = dict(self._saved_contents)
         self._step = step
         self._is_branch = is_branch
         self._has_passed_steps = False
         self.is_catching_up = True
 
-    def begin(self, loop: LoopRecord, former_place: str) -> LoopRecord | None:
+    def begin(self, loop: LoopRecord, statement: str) -> LoopRecord | None:
         """Add the program's next loop. Return the checkpoint's record of the loop, if any.
 
-        `former_place` is the loop's place in the format of version 0.3, whose checkpoints must
-        still resume. It also identifies the statement of a named loop, whose place is only a name.
+        `statement` is the place that the loop would have without a name.
 
         Raises: CheckpointError if the loop does not fit the checkpoint's loops.
         """
@@ -124,8 +117,8 @@ class LoopHistory:
         saved = None
         if self.ahead:
             if loop.place not in self._saved_places:
-                self._match_by_order(loop, former_place)
-            saved = self._catch_up(loop, former_place)
+                self._match_by_order(loop)
+            saved = self._catch_up(loop, statement)
             self._has_passed_steps |= not loop.is_behind(self._step)
         elif self.is_catching_up:
             # A checkpoint without records: the first loop that is not behind must be its own.
@@ -143,7 +136,7 @@ class LoopHistory:
         has_twin = is_first_call and saved and saved.round in (other.round for other in self.ahead)
         if self._is_saved and (has_twin or loop.round in self._rounds):
             self._warn(ALIKE_ROUNDS_WARNING)
-        self._latest_statement = former_place
+        self._latest_statement = statement
         self.calls += 1
         self.called.add(loop.place)
         if saved is not None:
@@ -224,14 +217,12 @@ class LoopHistory:
                     "global batch size: the batch_size of a rank times the number of ranks."
                 )
 
-    def _match_by_order(self, loop: LoopRecord, former_place: str) -> None:
+    def _match_by_order(self, loop: LoopRecord) -> None:
         """Give an edited program's loop the next records of its kind, best with its limits.
 
-        An edit changes a function's checksum, and so all places in it; version 0.3 stored other
-        places too. All records of the chosen statement move to the loop's place, so that its
-        later rounds find their records without another guess.
-
-        `former_place` is the loop's place as version 0.3 would have stored it.
+        An edit changes a function's checksum, and so all places in it. All records of the chosen
+        statement move to the loop's place, so that its later rounds find their records without
+        another guess.
         """
         # A record with a name belongs to that name, and one at a place that this start has called
         # belongs to that statement.
@@ -242,9 +233,7 @@ class LoopHistory:
             and saved.name is None
             # A loop may get its name during a run. In a branch, a new name starts anew.
             and (not self._is_branch if loop.name else saved.place not in self.called)
-            # The record's place may have either format, and only places of one format compare.
             and not _are_other_statements(saved.place, loop.place)
-            and not _are_other_statements(saved.place, former_place)
         ]
         places = [saved.place for saved in free if saved.limits == loop.limits]
         # If only one statement has these limits, the match does not rest on the order. Giving the
@@ -267,7 +256,7 @@ class LoopHistory:
         """Move past a loop's record and return it, or past all if the loop comes after them.
 
         Returns None too, and stays where it is, for a finished round that has no record of its own.
-        `statement` is the `former_place` of `begin`.
+        `statement` is as for `begin`.
         """
         last = self.ahead[-1]
         if merged := self.counted.next_by_order(loop, self.ahead):
@@ -362,7 +351,7 @@ class LoopHistory:
         if best is None or len(copies) == 1 or _common_ends(best, loop):
             return best
         # No content has decided. Names cannot tell a temporary copy of a finished file from the
-        # next file of a program that leaves out finished ones; run-guesses.md has the table.
+        # next file of a program that leaves out finished ones; run.md has the table.
         folders = [list(map(os.path.dirname, one.paths)) for one in (best, loop)]
         is_compared = any(content) and any(map(self._saved_contents.get, best.paths))
         is_temporary = any(TEMPORARY_NAME.fullmatch(os.path.basename(path)) for path in loop.paths)
@@ -373,7 +362,7 @@ class LoopHistory:
         if not may_be_copy and folders[0] == folders[1] and self.ahead[-1].has_ended(self._step):
             self._warn(NEW_FILE_WARNING.format(loop.paths[-1]))
             return None
-        # A single record without paths, as older releases wrote, leaves nothing to confuse.
+        # A single record without paths leaves nothing to confuse.
         if len(fitting) > 1 or best.paths:
             self._warn(ALIKE_ROUNDS_WARNING)
         return best
@@ -384,7 +373,7 @@ class LoopHistory:
         A resume does not repeat the decision to `break`, so the outer loop goes on to rounds that
         the first start never made. These must stay empty, and not count as new loops.
 
-        `statement` is the `former_place` of `begin`: unlike the place, it ignores the name.
+        `statement` is as for `begin`: unlike the place, it ignores the name.
         """
         last = self.ahead[-1]
         is_merged = any(self.counted.covers(saved, loop) for saved in self.ahead)
@@ -409,6 +398,11 @@ def shortened(label: str) -> str:
         return label
     # The start keeps the label readable. `ascii` escapes surrogates, which `encode` refuses.
     return f"{label[:40]}...{checksum(ascii(label).encode())}"
+
+
+def contents_of(paths: Iterable[str], comm: Communicator) -> dict[str, str]:
+    """Return digests of files. Only rank 0 reads, so that all ranks match the same records."""
+    return comm.on_root(lambda: {path: content_of(path) for path in paths})
 
 
 def content_of(path: str) -> str:

@@ -17,7 +17,6 @@ import json
 import os
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from pathlib import Path
 from types import FrameType
 from typing import Any
 
@@ -25,7 +24,7 @@ from hpcai.checkpoint import naming
 from hpcai.common.log import advisory
 from hpcai.common.text import name_list
 from hpcai.errors import RankMismatch, UsageError
-from hpcai.run import step_log
+from hpcai.run import migration
 from hpcai.run.exchange import STOP, StepExchange
 from hpcai.run.job import Job
 from hpcai.run.loaders.data_loaders import samples_of
@@ -34,7 +33,7 @@ from hpcai.run.loops import call_site
 from hpcai.run.loops.epoch_loop import DECIDE_LATER_ADVICE, EpochItems, EpochLoop
 from hpcai.run.loops.file_order import FileOrder
 from hpcai.run.loops.loop_record import LoopRecord
-from hpcai.run.loops.loops import CHANGED_LOOPS_ADVICE, LoopHistory, content_of, shortened
+from hpcai.run.loops.loops import CHANGED_LOOPS_ADVICE, LoopHistory, contents_of, shortened
 from hpcai.run.loops.untracked_warnings import UntrackedWarnings
 from hpcai.run.queue import signals
 from hpcai.run.steps import Steps
@@ -385,7 +384,6 @@ class LoopProgram:
             # `Run.epochs` is known by its name or its order, so that it resumes after any edit.
             number = sum(place.startswith("epochs ") for place in loops.called)
             loop.place = loop.name or f"epochs {number + 1}"
-            # No former place, since version 0.3 had no `Run.epochs`.
             return loops.begin(loop, ""), call_site.LoopSite()
 
         # Rank 0's site, since ranks may loop over different files, but must have equal records.
@@ -395,7 +393,7 @@ class LoopProgram:
         loop.labels = [shortened(label) for label in site.labels]
         # Files are read only if a checkpoint will store their digests, or has some to compare.
         if loop.paths and (job.folder or loops.ahead):
-            loops.contents |= self._contents_of(loop.paths)
+            loops.contents |= contents_of(loop.paths, job.comm)
         # The first start warns already, since after a resume the code has run twice. Code lies
         # between loops only from the second loop on, and surely so if a statement is called again.
         may_save = loops.calls and not loop.name and forgotten.saves_files(caller)
@@ -403,7 +401,7 @@ class LoopProgram:
             self._warn(_RUNS_AGAIN_WARNING)
         # `begin` removes the records that it passes, and FileOrder needs to know which those were.
         ahead = loops.ahead.copy()
-        saved = loops.begin(loop, site.former_place)
+        saved = loops.begin(loop, site.place)
         if self._file_order is not None:
             self._file_order.check(loop, saved, ahead)
         return saved, site
@@ -569,10 +567,6 @@ class LoopProgram:
         """Watch for untracked state, also in the functions that call the enclosing `Run.epochs`."""
         self._untracked.begin(caller, [outer.caller for outer in self.outer], kept, has_data)
 
-    def _contents_of(self, paths: Iterable[str]) -> dict[str, str]:
-        """Return digests of files. Only rank 0 reads, so that all ranks match the same records."""
-        return self._job.comm.on_root(lambda: {path: content_of(path) for path in paths})
-
     def _folder_key(self) -> tuple[str, int]:
         """Return the key in `_finished_folders`. It has the rank, since ranks may be threads."""
         return os.path.abspath(self._job.source.location), self._job.comm.rank
@@ -603,27 +597,16 @@ class LoopProgram:
         saved = job.resume(read)
         if saved is None:
             return None
-        records = saved.about.get("loops", [])
-        self._epochs.resume(saved.about.get("plans", {}), saved.about.get("fills"))
-        contents = saved.about.get("contents")
-        replays = self._epochs.replays
-        # 0.5 and 0.6 stored no rule, and only 0.6 stored contents. See old_wrappers.py.
-        replays.stored_rule = saved.about.get("wrapper_rule", "0.5" if contents is None else "0.6")
+        migration.migrate(saved, job.comm)
+        about = saved.about
+        self._epochs.resume(about["plans"], about.get("fills"))
+        self._epochs.replays.stored_rule = about["wrapper_rule"]
         read_member = functools.partial(self.tracked.implicit.saved_member, saved)
         self._epochs.resume_rank(read_member, saved.ranks == job.comm.size)
-        if contents is None:  # version 0.5 has recorded none, but its files may still exist
-            paths = {x for record in records for x in record.get("labels", ()) if "/" in x}
-            contents = self._contents_of(paths)
-        self.loops.resume(saved.about, contents, job.step, is_branch=bool(job.source.origin))
+        self.loops.resume(about, job.step, is_branch=bool(job.source.origin))
         # A branch may well train on other files.
         if not job.source.origin:
-            self._file_order = FileOrder(self.loops, self._contents_of, self._warn)
-        if records and "lines" in records[-1] and not records[-1]["has_batches"]:
-            # An orderly end reopens a stopped loop of `steps` (see `_end_in_order`). For a run of
-            # version 0.3, only its summary tells of such an end.
-            summary = Path(saved.path).parent.parent / "summary.json"
-            if job.comm.on_root(lambda: step_log.read_summary(summary)).get("steps") == job.step:
-                self.loops.ahead[-1].end = None
+            self._file_order = FileOrder(self.loops, job.comm, self._warn)
         return saved
 
     def _about(self) -> dict[str, Any]:
@@ -636,7 +619,6 @@ class LoopProgram:
         paths = [path for loop in records for path in loop.paths]
         fills = {"fills": self._epochs.fills} if self._epochs.fills else {}
         of_loops = {
-            # Ranges and contents lie beside the records, so older releases still read those.
             "loops": [vars(loop).copy() for loop in records],
             "merged_loops": self.loops.counted.state(records),
             "contents": {path: self.loops.contents.get(path, "") for path in paths},

@@ -262,7 +262,7 @@ class RequeueGuard:
             if not (allocation.record.is_supervised or allocation.record.has_progressed):
                 self._change(idle_allocations=allocation.earlier.idle_allocations + 1)
                 allocation.refusal = self._why_refused()
-            self._change(is_preempted=not allocation.refusal, is_refused=bool(allocation.refusal))
+            self._change(is_preempted=not allocation.refusal)
             self._change(can_resume=self.can_resume, has_finished=False)
             # Before `stopped` is set, which ends all writing.
             self._write()
@@ -288,7 +288,7 @@ class RequeueGuard:
         self._allocation.stopped = None
         ending.replace_failure_code(1)
         self._allocation.refusal = ""
-        self._change(is_preempted=False, is_refused=False)
+        self._change(is_preempted=False)
         # Without a file there is no request to take back, and none need be left behind.
         if os.path.exists(self._allocation.path):
             self._write()

@@ -148,10 +148,7 @@ def of_gpus() -> Sequence[Any]:
 
 
 def name_of_gpu(number: int) -> str:
-    """Return the name of a GPU's generator.
-
-    The first has no number, as the only GPU generator in the checkpoints of version 0.5.
-    """
+    """Return the name of a GPU's generator, as checkpoints hold it. The first has no number."""
     return f"{CUDA}:{number}" if number else CUDA
 
 

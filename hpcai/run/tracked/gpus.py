@@ -18,7 +18,7 @@ from hpcai.run.tracked import arrays, dtensors, kinds
 from hpcai.run.tracked.tree import StateNode, nodes, with_traits
 
 SLOT = "slot "
-"""Begins the trait with a saved array's slot. Without it the slot is 0, as in older checkpoints."""
+"""Begins the trait with a saved array's slot. Without it the slot is 0."""
 
 
 class RankGpus:

@@ -207,13 +207,10 @@ class ImplicitState:
 
     def begin_resume(self, saved: SavedState) -> None:
         """Read which GPUs the rank had, before the first array is placed on one. Collective."""
-        if NAME in saved.index:
-            # Checkpoints up to version 0.5 have no "gpus".
-            offsets = saved.records(NAME)[0].tree.members.get("gpus", _NOTHING)
-            self._gpus.saved_offsets = offsets.content or []
+        self._gpus.saved_offsets = self.saved_member(saved, "gpus") or []
 
     def saved_member(self, saved: SavedState, name: str) -> Any:
-        """Return a member that `of_feeds` gave for a checkpoint, or else {}. Collective."""
+        """Return a checkpoint's member, such as one of `of_feeds`, or else {}. Collective."""
         members = saved.records(NAME)[0].tree.members if NAME in saved.index else {}
         return kinds.restore(None, members.get(name, _NOTHING))
 
@@ -371,7 +368,7 @@ class ImplicitState:
             # The program has not used CUDA yet, so there are no generators to restore into.
             gpus.start_cuda()
             self._note_seeds()
-        # Up to version 0.5 a checkpoint has no offsets, and the current GPU's generator. A new
+        # A checkpoint without offsets has only the generator of the GPU that was current. A new
         # RankGpus knows no arrays, so its slot 0 is the current GPU.
         known = self._gpus if self._gpus.saved_offsets else gpus.RankGpus()
         return saved._replace(members=_renamed(saved.members, dict(enumerate(known.by_slot()))))

@@ -294,8 +294,9 @@ def _generator_kind(generator: GeneratorType) -> StateKind:
 def loader_position(loader: Any, state: Members) -> dict[str, int]:
     """Give a loader the files of a state, and return the position in them. Not collective.
 
-    An earlier release may have listed the files by another rule, and a position counts in that
-    order. Raises: DataError if the files have changed.
+    The state may have listed the files by another rule, and its position counts in that order.
+
+    Raises: DataError if the files have changed.
     """
     # A WorkGroup without a communicator is this rank alone.
     loader.find_files(state.get("files", ""), WorkGroup())
@@ -413,7 +414,7 @@ def _join_object(source: Any, content: None, members: Members) -> Any:
     if is_zero_optimizer(source) and lists_all_parameters(describe(members, "")):
         if lists_all_parameters(describe(source, "")):
             source.load_state_dict(state)
-        else:  # version 0.5 wrote PyTorch's format also for a subclass that reads another
+        else:  # the state has PyTorch's format, but this subclass reads another
             _zero_class().load_state_dict(source, state)
         source.state.clear()  # loading leaves a second copy here, which no step reads
     else:

@@ -131,8 +131,8 @@ class Resumption:
         entry = self.saved.index.get(name, {})
         objects = structure.objects_of(current)
         # `objects` names the classes and sizes of optimizers and the like. If the name was never
-        # rebound, other objects mean another program, which `prepare` must check. Older checkpoints
-        # have no such field.
+        # rebound, other objects mean another program, which `prepare` must check. The field is
+        # optional.
         return bool(entry.get("rebound")) and entry.get("objects", objects) != objects
 
     def require_all_tracked(self, names: Collection[str]) -> None:
@@ -155,7 +155,7 @@ class Resumption:
         learning rate that a scheduler has lowered would be named.
         """
         first = self.saved.index[name].get("settings")
-        # Older checkpoints have no settings. Those of a rebound name may be of another phase's
+        # A checkpoint may have no settings. Those of a rebound name may be of another phase's
         # object. A name that is restored a second time has the checkpoint's values already.
         if first is None or self.was_rebound(name) or name in self._compared:
             return

@@ -193,7 +193,7 @@ class TrackedState:
             distinct = dict.fromkeys([*of_first_start, digest_of_all(unwrapped(current))])
             settings = structure.settings_of(trees[name], name)
             if resumption is not None:
-                # Older checkpoints have no settings, so this start's become the first.
+                # If the checkpoint has no settings, this start's become the first.
                 settings = resumption.saved.index[name].get("settings", settings)
             objects = structure.objects_of(trees[name])
             self._initial[name] = InitialStructure(current, list(distinct), objects, settings)

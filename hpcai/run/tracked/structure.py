@@ -163,7 +163,7 @@ def require_matching(
         initial_digests: those of the structures with which the run began.
         checkpoint_path: for the message.
     """
-    if digest_of_all(current) in initial_digests:  # version 0.3 kept the wrappers' names
+    if digest_of_all(current) in initial_digests:  # a digest may include the wrappers' names
         return
     current = unwrapped(current)
     saved = unwrapped(saved)

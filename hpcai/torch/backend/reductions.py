@@ -101,16 +101,3 @@ def reduce_sparse(comm: Communicator, x: torch.Tensor, op: Any) -> None:
     for indices, values in comm.allgather_object((local.indices(), local.values())):
         total = total + torch.sparse_coo_tensor(indices, values, x.shape, check_invariants=True)
     x.copy_(total.coalesce())
-
-
-TORCH_OPS = {
-    OP.SUM: torch.add,
-    OP.AVG: torch.add,
-    OP.MIN: torch.minimum,
-    OP.MAX: torch.maximum,
-    OP.PRODUCT: torch.mul,
-    OP.BAND: torch.bitwise_and,
-    OP.BOR: torch.bitwise_or,
-    OP.BXOR: torch.bitwise_xor,
-}
-"""Only for released programs, which may import it (released.txt)."""

@@ -242,7 +242,7 @@ class FitOwnership:
                     break
         claimed = {name for record in owner.others.values() for name in record.links}
         claimed.update(owner.record.links)
-        # Version 0.7 made links without a record.
+        # Links that no record claims become this training's, if it resumes from one of them.
         links = [link for link in owner.folder.glob(LINKS) if link.is_symlink()]
         links = [link for link in links if link.name not in claimed]
         if os.path.realpath(found) in map(os.path.realpath, links):

@@ -37,11 +37,11 @@ MAX_GENERATOR_BYTES = 2**20
 
 
 class RankFitState(TypedDict):
-    """One rank's part of a checkpoint. Loaders go by their number; 0.6 saved no plain ones.
+    """One rank's part of a checkpoint. Loaders go by their number.
 
     Attributes:
         reload_generators: the global generators before the latest call of `train_dataloader` or
-            `val_dataloader`, if Lightning reloads its loaders. 0.7 saved none.
+            `val_dataloader`, if Lightning reloads its loaders.
     """
 
     generators: dict[str, str]
@@ -172,7 +172,7 @@ def restore(trainer: Any, plain: PlainLoaders, state: FitState) -> None:
     for name, (value, dtype) in own["metrics"].items():
         trainer.callback_metrics[name] = torch.tensor(value, dtype=dtype, device=device)
     if state["within_epoch"]:
-        positions = own.get("plain_loaders", {}) if has_same_ranks else {}  # 0.6 saved none
+        positions = own.get("plain_loaders", {}) if has_same_ranks else {}
         with plain.resuming(positions):
             if own["loaders"] or positions:
                 _position_loaders(loop, own["loaders"], within_epoch=True)

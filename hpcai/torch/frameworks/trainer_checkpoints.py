@@ -141,7 +141,7 @@ def set_aside(checkpoint: Path, lost: Sequence[str] = ()) -> None:
     name = f"_half-written-{checkpoint.name}"
     aside = checkpoint.with_name(name)
     number = 1
-    while aside.exists():  # it may be whole, if version 0.6 has set it aside
+    while aside.exists():  # only the user deletes what was set aside
         number += 1
         aside = checkpoint.with_name(f"{name}.{number}")
     checkpoint.rename(aside)

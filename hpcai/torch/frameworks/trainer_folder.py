@@ -20,7 +20,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from hpcai.common import environment, files, job_record
+from hpcai.common import environment, files, job_record_migration
 from hpcai.common.text import counted
 from hpcai.errors import UsageError
 from hpcai.run.queue import ownership
@@ -35,8 +35,6 @@ from hpcai.torch.frameworks.trainer_checkpoints import (
     is_whole,
     markers_of,
 )
-
-RECORD_OF_0_7 = "_hpcai-job.json"
 
 SETTINGS = ("learning_rate", "weight_decay", "seed", "data_seed", "max_steps", "num_train_epochs")
 """The TrainingArguments that tell experiments apart. None depends on the node or on the start."""
@@ -114,9 +112,7 @@ class TrainerFolder:
         # Stock scripts refuse an output_dir with files but no checkpoint, as a kill would leave it.
         self._owner.discard_if_empty()
         self._is_recording = True
-        with contextlib.suppress(OSError):
-            if self._step_of_0_7():
-                (self._path / RECORD_OF_0_7).unlink()
+        job_record_migration.remove_trainer_step(self._path)
 
     def begin_writing(self, step: int) -> None:
         """Mark a step's checkpoint as being written. Rank 0's marker names the record."""
@@ -194,9 +190,9 @@ class TrainerFolder:
         """Return the records, with the marked checkpoints that they lack."""
         settings = [getattr(self._args, name, None) for name in SETTINGS]
         owner = Ownership(self._path, self._path, settings=settings)
-        steps = [self._step_of_0_7()] if owner.is_identified else []
-        # The job may have ended in `on_save`. In version 0.7 a marker named the job's file.
-        names = {owner.path.name, environment.value_of("JOB_FILE") or owner.path.name}
+        steps = [job_record_migration.trainer_step(self._path)] if owner.is_identified else []
+        # The job may have ended in `on_save`.
+        names = job_record_migration.marker_texts(owner.path.name)
         for step, path in checkpoints_in(self._path).items():
             with contextlib.suppress(FileNotFoundError, ValueError):
                 writers = {marker.read_text() for marker in markers_of(path)}
@@ -211,12 +207,6 @@ class TrainerFolder:
         if step and (step > owner.record.step or not owner.checkpoint):
             owner.point_at(step, self.checkpoint(step))
         return owner
-
-    def _step_of_0_7(self) -> int:
-        """Return the step that version 0.7 has recorded for this job, or 0."""
-        return job_record.read_step_of_0_7(
-            self._path / RECORD_OF_0_7, environment.value_of("JOB_FILE")
-        )
 
     def _marked(self) -> dict[Path, Path]:
         """Return the checkpoint of each marker."""

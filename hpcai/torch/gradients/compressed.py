@@ -2,7 +2,7 @@
 
 A `state_dict` has, for each parameter, a list with an entry for each rank, of tensors and numbers
 in tuples and dictionaries. The engine's entries are spans of residuals, and the very first also has
-the rest of its state. Other entries are a reducer's state, as all were before version 0.3.
+the rest of its state. Other entries are a reducer's state.
 """
 
 from __future__ import annotations
@@ -28,7 +28,6 @@ from hpcai.reduce import (
     Caller,
     EngineState,
     ErrorFeedbackState,
-    Factors,
     GradientArrays,
     GradientEngine,
     Reducer,
@@ -44,6 +43,7 @@ from hpcai.reduce import (
     unpack_spans,
 )
 from hpcai.torch.backend.tensors import real_shape
+from hpcai.torch.gradients.migration import migrate
 
 ReducerFactory = Callable[[str, tuple[int, ...]], Reducer]
 """Returns the reducer of a parameter, from the parameter's name and shape."""
@@ -363,13 +363,12 @@ def _trimmed(residual: Array) -> dict[str, Any]:
 
 
 def _untrimmed(like: Array, saved: dict[str, Any]) -> Array:
-    """Return the array that `_trimmed` has stored. Before version 0.3 it had one span."""
+    """Return the array that `_trimmed` has stored."""
     if like.shape != (saved["size"],):
         raise _mismatch_error()
     residual = np.zeros(like.shape, like.dtype)
     values = saved["values"].numpy()
-    spans = saved["spans"] if "spans" in saved else [(saved["start"], saved["start"] + len(values))]
-    for start, stop in spans:
+    for start, stop in saved["spans"]:
         residual[start:stop], values = np.split(values, [stop - start])
     return residual
 
@@ -383,6 +382,7 @@ def from_state_dicts(initial: Any, saved: Sequence[Any], rank: int, ranks: int) 
     initial: the reducer's initial state, which provides the structure.
     Raises: CheckpointError (the states belong to another compression).
     """
+    saved = [migrate(state, initial, len(saved)) for state in saved]
     if len(saved) == ranks:
         return _fill_state(initial, saved[rank])
     return _merge_states(initial, saved)
@@ -390,11 +390,6 @@ def from_state_dicts(initial: Any, saved: Sequence[Any], rank: int, ranks: int) 
 
 def _fill_state(initial: Any, saved: Any) -> Any:
     """Return `initial` with the values of `saved`."""
-    if isinstance(initial, int | None) and _is_scattered(saved):
-        # Before version 0.3 the wire formats had owners of chunks. Their reducer takes this over.
-        owed = saved["owed"]
-        size = owed["size"] if isinstance(owed, dict) else len(owed)
-        initial = ScatterState(initial, initial, np.zeros(size, np.float32))
     if isinstance(initial, tuple):
         children = [
             _fill_state(child, saved_child)
@@ -402,7 +397,7 @@ def _fill_state(initial: Any, saved: Any) -> Any:
         ]
         return _tuple_like(initial, children)
     if isinstance(initial, np.ndarray):
-        if isinstance(saved, dict) and saved.keys() > {"size", "values"}:
+        if isinstance(saved, dict) and "spans" in saved:
             return _untrimmed(initial, saved)
         if isinstance(saved, torch.Tensor) and initial.shape == tuple(saved.shape):
             return saved.numpy().astype(initial.dtype)
@@ -412,10 +407,6 @@ def _fill_state(initial: Any, saved: Any) -> Any:
     return saved
 
 
-def _is_scattered(saved: Any) -> bool:
-    return isinstance(saved, dict) and tuple(saved) == ScatterState._fields
-
-
 def _tuple_like(like: tuple[Any, ...], children: list[Any]) -> tuple[Any, ...]:
     """Return the children in a tuple or named tuple of the same type as `like`."""
     return type(like)(*children) if hasattr(like, "_fields") else tuple(children)
@@ -423,8 +414,6 @@ def _tuple_like(like: tuple[Any, ...], children: list[Any]) -> tuple[Any, ...]:
 
 def _saved_children(initial: tuple[Any, ...], saved: Any) -> list[Any]:
     """Return the saved children of a state that is a tuple."""
-    if isinstance(initial, Factors) and isinstance(saved, tuple | list):  # from before version 0.3
-        return [saved, to_state_dict(initial.reshaped)]
     names = getattr(initial, "_fields", None)
     kind = dict if names else (tuple, list)
     if not isinstance(saved, kind) or len(saved) != len(initial):
@@ -438,11 +427,11 @@ def _merge_states(initial: Any, saved: Sequence[Any]) -> Any:
     """Return one state for all ranks, from the states of another number of ranks."""
     if isinstance(initial, ErrorFeedbackState):
         inner = [_saved_children(initial, state)[1] for state in saved]  # field 1 is `inner`
-        scattered = isinstance(initial.inner, ScatterState) or _is_scattered(inner[0])
         size = initial.memory.size
         spans = (span for rank in range(len(saved)) for span in _stored_spans(saved, size, rank))
         residual = residuals.flat(spans, size)
-        if scattered:  # the chunk owners' residuals are in the mean, so they start anew
+        # The chunk owners' residuals are in the mean, so they start anew.
+        if isinstance(initial.inner, ScatterState):
             return ErrorFeedbackState(residual, initial.inner)
         return ErrorFeedbackState(residual, _merge_states(initial.inner, inner))
     if isinstance(initial, tuple):
@@ -458,12 +447,12 @@ def _merge_states(initial: Any, saved: Sequence[Any]) -> Any:
 def _stored_spans(by_rank: Sequence[Any], size: int, rank: int) -> list[ResidualSpan]:
     """Return the residuals in one rank's entry of a parameter with `size` elements."""
     like = np.empty(size, np.float32)
-    match by_rank[rank]:
+    match migrate(by_rank[rank], (), len(by_rank)):
         case {"spans": _} as packed:
             return unpack_spans(packed, round_up(size, arena.ALIGN))
         case {"memory": memory, "inner": inner}:
             spans = [ResidualSpan(0, _fill_state(like, memory), len(by_rank))]
-            if _is_scattered(inner):
+            if isinstance(inner, dict) and "owed" in inner:
                 spans.append(ResidualSpan(0, _fill_state(like, inner["owed"]), 1))
             return spans
         case [_, dict()] | {"states": _}:  # of a user's `policy` or `by_parts`

@@ -76,7 +76,7 @@ def test_a_preempted_job_is_requeued_until_it_begins_anew(start, tmp_path, clien
     assert (tmp_path / record.checkpoint).exists()
 
     code, record, log = start(client, entry, launcher, directory="named-by-the-time")
-    assert (code, record.is_preempted, record.is_refused) == (2, False, True)
+    assert (code, record.is_preempted) == (2, False)
     assert log.count("but this training begins at step 0") == 1
     assert "expected the program to resume" in " ".join(log.split())
 

@@ -1,6 +1,7 @@
 """When a job is requeued, over several allocations. test_contract.py launches the clients."""
 
 import errno
+import json
 import os
 import signal
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 from hpcai import Run
 from hpcai.comm import alone
 from hpcai.common import job_record
+from hpcai.common.job_record import JobRecord, PatternRecord, TrainingRecord
 from hpcai.errors import UsageError
 from hpcai.run.queue import requeue, signals
 
@@ -96,20 +98,20 @@ def test_history(codes, warnings, name):
     assert (codes, len(warnings)) == (expected_codes, expected_warnings)
 
 
-OF_0_7 = (
+UNNUMBERED = (
     '{"directory": "/out", "checkpoint": "c", "began": 0, "saved": 5, "seen": [], "fallbacks": 0}'
 )
 
 
-@pytest.mark.parametrize("text, code", [("0 /out dir", 2), (OF_0_7, 2), ("", 85)])
-def test_the_record_of_a_release_counts(codes, tmp_path, text, code):
+@pytest.mark.parametrize("text, code", [("0 /out dir", 2), (UNNUMBERED, 2), ("", 85)])
+def test_a_record_without_a_format_number_counts(codes, tmp_path, text, code):
     (tmp_path / "job").write_text(text)
     allocation("a:0:5")
     assert codes == [code]
 
 
 @pytest.mark.parametrize(
-    "text", ["\0" * 80, "[]", "{}", "[" * 9999, OF_0_7[:-9], '{"checkpoint": "", "saved": "9"}']
+    "text", ["\0" * 80, "[]", "{}", "[" * 9999, UNNUMBERED[:-9], '{"checkpoint": "", "saved": "9"}']
 )
 def test_a_damaged_record_is_an_error_that_names_it(monkeypatch, tmp_path, text):
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
@@ -118,13 +120,24 @@ def test_a_damaged_record_is_an_error_that_names_it(monkeypatch, tmp_path, text)
         allocation("a:0:5")
 
 
+@pytest.mark.parametrize("empty", [JobRecord(), TrainingRecord(), PatternRecord()])
+def test_a_record_of_a_later_format_is_refused(tmp_path, empty):
+    path = tmp_path / "record"
+    job_record.write(path, empty._replace(checkpoint="c"))
+    assert json.loads(path.read_text())["format"] == 1
+    assert job_record.read_part(path, empty).checkpoint == "c"
+    path.write_text('{"format": 2}')
+    with pytest.raises(UsageError, match=f"format 1 in {path}, got format 2; .* newer hpcai"):
+        job_record.read_part(path, empty)
+
+
 def test_a_record_is_synced_and_needs_no_room_to_change(monkeypatch, tmp_path):
     path = tmp_path / "job"
     monkeypatch.setattr(os, "fsync", (synced := []).append)
-    job_record.write(path, job_record.JobRecord(checkpoint="a long name"))
+    job_record.write(path, JobRecord(checkpoint="a long name"))
     assert len(synced) == 2  # the file and its folder
     monkeypatch.setattr(Path, "touch", mock.Mock(side_effect=OSError(errno.EDQUOT, "full")))
-    job_record.write(path, job_record.JobRecord(checkpoint="next"))
+    job_record.write(path, JobRecord(checkpoint="next"))
     assert job_record.read(path).checkpoint == "next"
 
 

@@ -10,10 +10,10 @@ from hpcai.run.run import Run
 
 
 def test_the_first_ctrl_c_votes_and_the_second_leaves(tmp_path, capsys):
-    run = Run(tmp_path, threads.alone())
-    with run.voting():
+    job = Run(tmp_path, threads.alone())._job
+    with job.voting():
         signal.raise_signal(signal.SIGINT)
-        assert (run.votes[signals.INTERRUPT], run.votes.sum()) == (1, 1)
+        assert (job.votes[signals.INTERRUPT], job.votes.sum()) == (1, 1)
         with pytest.raises(KeyboardInterrupt):
             signal.raise_signal(signal.SIGINT)
     assert capsys.readouterr().err.count("Ctrl-C again exits at once") == 1

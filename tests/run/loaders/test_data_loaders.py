@@ -56,7 +56,7 @@ def test_each_sample_comes_once_an_epoch_on_any_ranks(comm, tmp_path, kind):
             for batch in run.batches(LOADERS[kind](ranks), epochs=2):
                 seen[run.epoch] += ranks.allgatherv(batch).tolist()
                 ends += [len(seen[run.epoch])] * run.ends_epoch
-                run.votes[signals.LEAVE] = run.step == leave_at
+                run._job.votes[signals.LEAVE] = run.step == leave_at
     if comm.rank == 0:
         assert sorted(seen[0]) == sorted(seen[1]) == [*SAMPLES]
         assert seen[0] != seen[1]
@@ -500,7 +500,7 @@ def test_epochs_have_the_batches_of_one_flat_loop_wherever_they_resume(comm, mpi
                 for batch in batches:
                     seen.append([run.epoch, batch.tolist()])
                     assert is_flat or run.ends_epoch == (run.batch_index + 1 == len(batches))
-                    run.votes[signals.LEAVE] = run.step == leave_at
+                    run._job.votes[signals.LEAVE] = run.step == leave_at
         signals._unanswered.clear()
         return seen
 

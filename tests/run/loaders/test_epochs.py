@@ -212,7 +212,7 @@ def test_a_signal_after_the_loop_is_answered_at_the_end_of_the_epoch(tmp_path):
         for epoch in run.epochs(3):
             for _ in run.batches([1, 2]):
                 make(epoch)
-            run.votes[signals.LEAVE] = epoch == 1
+            run._job.votes[signals.LEAVE] = epoch == 1
 
     assert start(tmp_path, body) == [0, 0, 1, 1]
     assert saved(tmp_path)[-1] == 4

@@ -103,7 +103,7 @@ def test_a_resume_that_differs_is_warned_of_once(tmp_path, capsys, name):
 def test_a_resume_after_the_code_of_the_first_epoch_is_exact_and_silent(tmp_path, capsys, name):
     def leaving(run, make):
         def leave(epoch):
-            run.votes[signals.LEAVE] = 1
+            run._job.votes[signals.LEAVE] = 1
 
         body_of(name, after_epoch=leave)(run, make)
 
@@ -391,13 +391,13 @@ def end_by_exit(run, loader):
 def end_by_preemption(run, loader):
     for _ in run.epochs(3):
         for _ in run.batches(loader, data="own"):
-            run.votes[signals.LEAVE] = run.step % 4 == 3
+            run._job.votes[signals.LEAVE] = run.step % 4 == 3
 
 
 def end_of_an_iterator(run, loader):
     for _ in run.epochs(3):
         for _ in run.batches(enumerate(loader), data="own"):
-            run.votes[signals.LEAVE] = run.step % 4 == 3
+            run._job.votes[signals.LEAVE] = run.step % 4 == 3
 
 
 @pytest.mark.parametrize("body", [value for name, value in vars().items() if name[:4] == "end_"])
@@ -408,7 +408,7 @@ def test_an_ended_run_gives_set_epoch_back_and_holds_no_loader(tmp_path, body):
         with contextlib.suppress(*ends), hpcai.Run(tmp_path, threads.alone(), quiet=True) as run:
             run.track(weights=np.zeros(1))
             body(run, loader)
-        held = (loader, loader.loaders[0], loader.loaders[1].dataset, run, run.events)
+        held = (loader, loader.loaders[0], loader.loaders[1].dataset, run, run._job.events)
         return [*map(weakref.ref, held)]
 
     method = Scheduled.set_epoch
@@ -429,7 +429,7 @@ def test_an_ended_run_gives_set_epoch_back_and_holds_no_loader(tmp_path, body):
     ("release", "epochs"),
     [("42cc7e9b", [30, 31, 32]), ("55a0848f", [0, 1, 32]), ("40a3314d", [30, 31, 32])],
 )
-def test_a_stored_epoch_ends_by_the_rule_of_its_release(tmp_path, release, epochs):
+def test_a_stored_epoch_ends_by_the_rule_by_which_it_began(tmp_path, release, epochs):
     from tests.run.stored_wrapper_program import SAMPLES, train
 
     folder = shutil.copytree(Path(__file__).parents[1] / "stored" / release, tmp_path / "run")

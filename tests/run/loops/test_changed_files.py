@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 
 from hpcai.errors import CheckpointError
-from hpcai.run.loops.program import LoopProgram
-from tests.support.run.loops import start
+from tests.support.run.loops import start, store_no_contents
 
 PATHS = {
     "str": lambda folder, name: f"{folder}/{name}.npy",
@@ -138,9 +137,8 @@ def test_loops_that_count_refuse_an_inserted_file(train, loop, named, leave_at):
 
 
 def test_a_checkpoint_without_contents_notices_an_inserted_file(train, monkeypatch):
-    about = LoopProgram._about
     with monkeypatch.context() as patch:
-        patch.setattr(LoopProgram, "_about", lambda self: about(self) | {"contents": None})
+        store_no_contents(patch)
         train("ace", 4)
     with pytest.raises(CheckpointError, match=r"b\.npy"):
         train("abce")

@@ -6,8 +6,6 @@ import tracemalloc
 
 import pytest
 
-from hpcai.checkpoint.local import LocalStore
-from hpcai.checkpoint.retention import Retention
 from hpcai.errors import CheckpointError
 from hpcai.run.loops import counted_loops, loops
 from tests.support.run.loops import start
@@ -169,14 +167,6 @@ def test_merged_iterations_do_not_count_as_left_out(tmp_path, monkeypatch):
     start(tmp_path, of(counted, range(12)))
     start(tmp_path, of(counted, [12]))
     assert start(tmp_path, of(counted, range(14))) == [*range(14)]
-
-
-@pytest.mark.parametrize("first", [0, 9])
-def test_a_reader_that_ignores_the_ranges_resumes(tmp_path, first):
-    start(tmp_path, of(counted, range(10)))
-    store = LocalStore(tmp_path / "checkpoints")
-    Retention(store, None).amend(store.names()[-1], lambda meta: meta["state"].pop("merged_loops"))
-    assert start(tmp_path, of(counted, range(first, 12))) == [*range(12)]
 
 
 def test_a_checkpoint_with_all_records_resumes_and_shrinks(tmp_path, monkeypatch):

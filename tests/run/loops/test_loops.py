@@ -17,9 +17,8 @@ from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.retention import Retention
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError, RankMismatch, UsageError
-from hpcai.run.loops.program import LoopProgram
 from tests.support.command import wait_for
-from tests.support.run.loops import start
+from tests.support.run.loops import start, store_no_contents
 from tests.support.run.run import count, once, saved
 
 
@@ -207,7 +206,7 @@ def test_reads_the_loops_of_format_6(tmp_path, body, leave_at, expected):
     def as_format_6(meta):
         for loop in meta["state"]["loops"]:
             loop |= {"code": 7, "lines": [hash(loop.pop("place")) % 10**9]}
-            if body is with_a_budget:  # version 0.3 left it stopped
+            if body is with_a_budget:  # this format leaves it stopped
                 loop["end"] = 2
             del loop["name"], loop["labels"], loop["batch_index"]
 
@@ -392,7 +391,7 @@ def test_a_checkpoint_counts_before_the_next_step_ends(tmp_path, ranks, scheme):
         run.request_checkpoint()
         for step in run.steps(9):
             if step == 1:
-                wait_for(run.saver.store.names)
+                wait_for(run._job.saver.store.names)
                 raise MemoryError
             make(step)
 
@@ -736,9 +735,8 @@ def test_a_checkpoint_without_contents_is_compared_with_its_files(tmp_path, monk
             for _ in run.batches([0, 1]):
                 make(paths[path])
 
-    about = LoopProgram._about
     with monkeypatch.context() as patch:
-        patch.setattr(LoopProgram, "_about", lambda self: about(self) | {"contents": None})
+        store_no_contents(patch)
         start(tmp_path / "run", body, leave_at=3)
     assert start(tmp_path / "run", body) == list("aabbcc")
 

@@ -17,7 +17,7 @@ sequential unbatched own_generator weighted batch_sampler plain_workers plain_pe
 generator_and_workers plain_reloads own_batches two_shuffled generator_of_data versioned_best
 two_shuffled_of_ours requeue_signal best_of_training own_batches_with_time two_shuffled_with_time
 torchdata_weighted drawn_reloads drawn_stateful drawn_datamodule drawn_by_own_generator
-drawn_by_epoch reloads_of_0_7"""
+drawn_by_epoch unsaved_reloads"""
 
 EQUAL_THOUGH_WARNED = """with_time own_batches_with_time two_shuffled_with_time plain_workers
 plain_persistent generator_and_workers torchdata_fixed_samples torchdata_wrapped_with_time"""

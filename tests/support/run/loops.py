@@ -4,7 +4,7 @@ import contextlib
 
 import hpcai
 from hpcai.errors import Preempted
-from hpcai.run.loops.program import _finished_folders
+from hpcai.run.loops.program import LoopProgram, _finished_folders
 from hpcai.run.queue import signals
 from tests.support.run.ranks import on_ranks
 
@@ -17,7 +17,7 @@ def start(folder, body, ranks=1, leave_at=None, **settings):
 
         def make(item):
             made.append(item)
-            run.votes[signals.LEAVE] = run.step == leave_at
+            run._job.votes[signals.LEAVE] = run.step == leave_at
 
         with contextlib.suppress(Preempted), hpcai.Run(folder, comm, quiet=True, **settings) as run:
             run.track(made=made)
@@ -27,3 +27,15 @@ def start(folder, body, ranks=1, leave_at=None, **settings):
 
     _finished_folders.clear()  # as in a new process
     return on_ranks(ranks, program)[0]
+
+
+def store_no_contents(monkeypatch):
+    """Let checkpoints leave out the digests of files."""
+    about_of = LoopProgram._about
+
+    def without_contents(program):
+        about = about_of(program)
+        del about["contents"]
+        return about
+
+    monkeypatch.setattr(LoopProgram, "_about", without_contents)

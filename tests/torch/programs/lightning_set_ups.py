@@ -381,7 +381,7 @@ def set_ups(folder):
         ),
         "drawn_by_own_generator": few(trainer=reloads, datamodule=DataWithGenerator()),
         "drawn_by_epoch": reloading(loader=drawn_by_epoch),
-        "reloads_of_0_7": few(SavesNoReload, trainer=reloads),
+        "unsaved_reloads": few(SavesNoReload, trainer=reloads),
         "own_batches": few(loader=plain(samples, batch_sampler=OwnBatches(indices, 2, False))),
         "two_shuffled": few(
             loader=lambda _: {key: data.DataLoader(samples, 2, True) for key in "ab"}
@@ -435,7 +435,7 @@ def set_ups(folder):
             steps=(4,),
         ),
         "other_ranks": SetUp(SavesOtherRanks, plain(samples, 2), steps=(4,)),
-        "checkpoint_of_0_6": SetUp(SavesNoPosition, plain(samples, 2), steps=(4,)),
+        "unsaved_position": SetUp(SavesNoPosition, plain(samples, 2), steps=(4,)),
         "best_of_training": few(saving={"monitor": "loss_epoch"}),
         "moving_best": SetUp(
             BestInTheMiddle,

@@ -175,7 +175,7 @@ def fit_from_a_base():
         start(fit, "tune", 1, restarts, signal_step, ckpt_path="base/preempted-2.ckpt")
 
 
-def link_of_0_7():
+def link_without_a_record():
     start(fit, "", 1, signal_step=3)
     on_rank_0(lambda: next(Path().glob("_hpcai-*")).unlink())
     start(fit, "", 1, restarts=1, signal_step=5)

@@ -1,13 +1,11 @@
-"""The first pass over a wrapper after a checkpoint of version 0.7 or earlier.
+"""The rules by which a pass over a wrapper is made, and the first pass after a resume.
 
-A stored epoch ends in the order in which it began:
+A checkpoint names the rule of its epoch, which ends in the order in which it began. Every new pass
+is PLAIN; only run/migration.py gives a checkpoint another rule.
 
-0.5 told the epoch to the wrapper's own `dataset` and samplers, and to nothing within it.
-0.6 told it to all within, whatever number the wrapper gave, and shuffled under a seed of its own.
-0.7 stored the wrapper's latest number, but not its counter.
-
-So in this one pass a call of the wrapper's is followed by another, with the number that is due.
-The counters that have grown are then moved on by the passes that they have missed.
+A checkpoint may also lack the wrapper's counters. So in the first pass a call of the wrapper's is
+followed by another, with the number that is due. The counters that have grown are then moved on by
+the passes that they have missed.
 
 The order must stay, since the rest of another order would repeat some samples and miss others. A
 *round* is one iteration over a DataLoader within a pass. loader_parts.py has the other terms.
@@ -26,21 +24,27 @@ from hpcai.run.loaders.loader_parts import (
     set_epoch,
 )
 
-RULE = "0.7"
-"""A checkpoint's name for passes that are those of a plain loop."""
+PLAIN = "plain"
+"""The pass is that of a plain loop."""
+
+OUTER_EPOCH = "outer epoch"
+"""The wrapper's own `dataset` and samplers are told the run's epoch. No shuffle is stored."""
+
+SEEDED = "seeded"
+"""All parts are told the run's epoch, whatever the wrapper gives, and the run seeds the shuffle."""
 
 PASS_STRIDE = 1_000_003
-"""By the rule of 0.6, separates the numbers that a wrapper gives within one epoch of the run."""
+"""Under SEEDED, separates the numbers that a wrapper gives within one epoch of the run."""
 
-_OLD_SHUFFLE_WARNING = (
-    "hpcai 0.5 or earlier saved this epoch of a wrapped DataLoader without its shuffle, so the "
+_LOST_SHUFFLE_WARNING = (
+    "The checkpoint has this epoch of a wrapped DataLoader without its shuffle, so the "
     "rest of the epoch may repeat or miss samples. If the loader does not shuffle, or your code "
     "seeds it from the epoch, no action is needed. Otherwise resume from a checkpoint at the end "
     "of an epoch."
 )
 
 
-class OldPass:
+class CorrectedPass:
     """The corrections to that first pass. `has_batch`: whether the pass has yielded a batch."""
 
     has_batch = False
@@ -52,8 +56,8 @@ class OldPass:
         self._epoch = epoch
         self._is_replay = is_replay
         self._warn = warn
-        # Only an epoch that the old release has begun needs its calls. A new one is a plain pass.
-        self._told = {"0.5": within[:1], "0.6": within}.get(rule, []) if is_replay else []
+        # Only an epoch that the stored rule has begun needs its calls. A new one is a plain pass.
+        self._told = {OUTER_EPOCH: within[:1], SEEDED: within}.get(rule, []) if is_replay else []
         self._samplers = [sampler for one in within[1:] for sampler in samplers_of(one)]
         self._rounds: dict[EpochPart, dict[int | None, int]] = {}  # each number's place in order
         self._lost: dict[EpochPart, int] = {}  # by how much the wrapper's numbers are behind
@@ -61,14 +65,14 @@ class OldPass:
             set_epoch(one, epoch)
 
     def warn_of_shuffle(self, parts: list[Any]) -> None:
-        """Warn unless the program has given an epoch, from which the order of 0.5 follows.
+        """Warn unless the program has given an epoch, from which the order then follows.
 
-        A sampler with a `generator` shuffles by a state that 0.5 did not store.
+        A sampler with a `generator` shuffles by a state that OUTER_EPOCH does not store.
         """
         # Epoch 0 is a default, and no sign that the program gives epochs.
         has_epoch = any(part.start for part in parts if isinstance(part, EpochPart))
         if not has_epoch or any(hasattr(sampler, "generator") for sampler in self._samplers):
-            self._warn(_OLD_SHUFFLE_WARNING)
+            self._warn(_LOST_SHUFFLE_WARNING)
 
     def follow(self, part: EpochPart, number: int) -> int:
         """Follow the wrapper's `set_epoch(number)` with the call that the stored epoch had.
@@ -77,13 +81,17 @@ class OldPass:
         """
         # The pass's first call fixes the lag, since only its number compares with the stored one.
         due = number + self._lost.setdefault(part, self._lost_by(part, number))
-        # Under 0.6, a sampler's first round had the run's epoch also without a call.
+        # Under SEEDED, a sampler's first round has the run's epoch also without a call.
         rounds = self._rounds.setdefault(part, {None: 0} if self.has_batch else {})
         place = rounds.setdefault(number, len(rounds))
-        part.calls = max(part.calls, len(rounds))  # in a checkpoint, it marks the pass as old
-        # 0.6 renumbered only samplers' calls, and only the epoch that it began needs its order.
-        if self._rule == "0.6" and self._is_replay and id(part.target()) in map(id, self._samplers):
-            # The very formula of 0.6, on which the stored epoch's order depends.
+        part.calls = max(part.calls, len(rounds))  # in a checkpoint, it asks for corrections
+        # SEEDED renumbers only samplers' calls, and only in the epoch that it has begun.
+        if (
+            self._rule == SEEDED
+            and self._is_replay
+            and id(part.target()) in map(id, self._samplers)
+        ):
+            # The stored epoch's order depends on this very formula.
             part.restore((self._epoch + PASS_STRIDE * place) % 2**31)
         else:
             part.restore(due)
@@ -91,9 +99,9 @@ class OldPass:
 
     def _lost_by(self, part: EpochPart, number: int) -> int:
         """Return how far the wrapper's count has fallen behind by starting again at the restart."""
-        # No number was stored. Under 0.6, a count that begins at 0 has missed the run's epochs.
+        # No number was stored. Under SEEDED, a count that begins at 0 has missed the run's epochs.
         if part.number is None:
-            return self._epoch if self._rule == "0.6" and not number else 0
+            return self._epoch if self._rule == SEEDED and not number else 0
         if number > part.first_number:  # the count has not started again
             return 0
         if self._is_replay:
@@ -107,7 +115,7 @@ class OldPass:
         return 0
 
     def end(self, parts: list[Any], missed_passes: int) -> None:
-        """Move the counters on, and put back the epochs that the older rule has replaced.
+        """Move the counters on, and put back the epochs that the stored rule has replaced.
 
         After that the wrapper gives the right numbers by itself, and later passes need no
         correction. `missed_passes` are those before the restart, which a new counter has not seen.
@@ -126,13 +134,13 @@ class OldPass:
                     part.write(count + missed_passes * growth)
                     is_lost = False
             elif self._told and part not in self._lost and part.read() == self._epoch:
-                # The wrapper has not called this part, so its epoch is the older rule's. If that
+                # The wrapper has not called this part, so its epoch is the stored rule's. If that
                 # stayed, the part would seem to move by itself, and get no more epochs.
                 part.restore(part.start)
         # No counter was found among the attributes, so the next pass will be behind again.
         if is_lost:
             self._warn(COUNTS_AGAIN_WARNING)
-            # Only 0.7 has stored the numbers from which that lag is known.
-            if self._rule == RULE:
+            # Only PLAIN stores the numbers from which that lag is known.
+            if self._rule == PLAIN:
                 for part, lost in self._lost.items():
                     part.lag = lost
