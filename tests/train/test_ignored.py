@@ -168,7 +168,7 @@ OTHERS = {
         "patience",
     ),
     *("eval_steps", "eval_samples"),  # tests/train/test_preemptible_work.py
-    "complete_step",  # tests/released/sentences/test_trainer.py
+    "complete_step",  # tests/train/test_long_steps.py
     *("lead", "sample_dim"),  # tests/train/test_fields.py
     *("input_columns", "target_scale"),  # tests/train/test_channels.py
     "fill_values",  # tests/train/test_fill_values.py

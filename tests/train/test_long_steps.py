@@ -1,5 +1,6 @@
 """A signal in a long step is answered between its micro-batches, and a long stage is no stall."""
 
+import itertools
 import random
 import shutil
 import signal
@@ -11,7 +12,8 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.checkpoint import format
+from hpcai.checkpoint import format, naming
+from hpcai.comm import threads
 from hpcai.common import progress
 from hpcai.errors import Preempted, StallError
 from hpcai.nn import models
@@ -21,8 +23,10 @@ from hpcai.run.saving import Saver
 from hpcai.tools import generate
 from hpcai.tools.inference import decoder
 from hpcai.train.checkpoints import resume
+from hpcai.train.loop import fit
 from hpcai.train.optional import long_steps
 from hpcai.train.optional.long_steps import LongSteps
+from hpcai.train.options import parser
 from tests.support import device
 from tests.support.command import needs_mpirun, run
 
@@ -186,6 +190,25 @@ def with_real_signals():
 def test_a_real_signal_is_answered_within_a_micro_batch():
     status, _, errors = launch(2, "with_real_signals()")
     assert status == 0, errors[-3000:]
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize("flags, saved", [([], SIGNALED), (["--complete-step"], SIGNALED + 1)])
+def test_complete_step_saves_the_step_that_a_signal_would_drop(monkeypatch, flags, saved):
+    forward = pipeline._Pass.forward
+    passes = itertools.count()
+
+    def signaling_forward(*arguments, **named):
+        if next(passes) == 4 * SIGNALED:  # a step's first micro-batch
+            signal.raise_signal(signal.SIGUSR1)
+        return forward(*arguments, **named)
+
+    monkeypatch.setattr(pipeline._Pass, "forward", signaling_forward)
+    monkeypatch.setattr(long_steps, "LONG_STEP_S", 0.0)
+    words = f"--hidden 4 --batch 16 --micro-batches 4 --steps {STEPS} --run-dir run".split()
+    with pytest.raises(Preempted, match=f"Saved a checkpoint at step {saved}"):
+        fit(parser.parse([*words, *flags]), threads.alone())
+    assert resume.newest(Path("run")).name == naming.name_of(saved)
 
 
 def test_a_step_on_a_gpu_is_dropped_too(monkeypatch):

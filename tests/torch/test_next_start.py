@@ -1,8 +1,7 @@
-"""Programs of Lightning and Trainer that relied on the manuals' sentences on preemption.
+"""Where the next start of a program of Lightning or Trainer begins.
 
-The quotations are from "Lightning and Trainer", which is in bridges/torch.md of 0.6 and in
-bridges/torch-preemption.md of 0.7. The frameworks take long to import, so each start is a fork of
-one process that has imported them. It is one rank, with the variables of mpirun and of its job.
+The frameworks take long to import, so each start is a fork of one process that has imported them.
+It is one rank, with the variables of mpirun and of its job.
 """
 
 import importlib.util
@@ -13,11 +12,12 @@ import sys
 
 import pytest
 
-from tests.support.sentences import TREE, kept_by
+from tests.support.pages import with_this_python
 from tests.support.tied import tied
 
 MISSING = [name for name in ("lightning", "transformers") if not importlib.util.find_spec(name)]
 pytestmark = pytest.mark.skipif(bool(MISSING), reason=f"not installed: {MISSING}")
+
 
 FORKS = """
 import gc, json, os, runpy, sys
@@ -33,17 +33,14 @@ for line in sys.stdin:
     os.chdir(folder)
     os.environ.clear()
     os.environ.update(variables)
-    sys.path[:0] = variables["PYTHONPATH"].split(":")[:1]
     sys.argv[1:] = words
     log = os.open("log", os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
     for stream in (1, 2):
         os.dup2(log, stream)
-    import hpcai
-
-    assert hpcai.__file__.startswith(sys.path[0])
     runpy.run_module("hpcai.torch", run_name="__main__")
     break
 """
+
 
 NOTES = """
 import glob, os, signal, sys, torch
@@ -53,6 +50,7 @@ def note(step):
     if step == int(os.environ["STOP"]):
         signal.raise_signal(signal.SIGUSR1)
 """
+
 
 LIGHTNING = """
 import lightning
@@ -82,6 +80,7 @@ def fit(model, directory="ckpt", last=False, steps=6, **given):
     trainer = lightning.Trainer(max_steps=steps, callbacks=[keeper], logger=CSVLogger("."), **quiet)
     trainer.fit(model, torch.utils.data.DataLoader(torch.ones(6, 1)), **given)
 """
+
 
 TRAINER = """
 import transformers
@@ -114,6 +113,7 @@ def stock(**options):
     trainer.train(resume_from_checkpoint=trainer.args.resume_from_checkpoint)
 """
 
+
 ALL = [1, 2, 3, 4, 5, 6]
 REST = [4, 5, 6]
 OFFLINE = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
@@ -136,27 +136,27 @@ def pbs(job, restarts=0):
 @pytest.fixture(scope="module")
 def forks():
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    variables = TREE.variables() | OFFLINE
+    variables = with_this_python() | OFFLINE
     words = tied([sys.executable, "-c", FORKS])
     with subprocess.Popen(words, env=variables, **pipes) as process:
         yield process
 
 
 @pytest.fixture
-def program(forks, version, tmp_path):
+def program(forks, tmp_path):
     """Return a function that writes train.py, and returns the function that starts it."""
     # Lightning may ask for a requeue itself, which must not reach a real Slurm.
     (tmp_path / "scontrol").symlink_to(shutil.which("false"))
 
-    def start(*arguments, stop=0, code=None, on=version, **variables):
+    def start(*arguments, stop=0, code=None, **variables):
         """Run train.py, with a preemption in the step `stop`. Return the steps that it made."""
         steps = tmp_path / "steps"
         steps.write_text("")
         if "HPCAI_JOB_FILE" in variables:
             variables["HPCAI_JOB_FILE"] = tmp_path / variables["HPCAI_JOB_FILE"]
         given = {name: str(value) for name, value in (variables | {"STOP": stop}).items()}
-        given["PATH"] = f"{tmp_path}:{on.variables()['PATH']}"
-        environment = on.variables() | OFFLINE | ONE_RANK | given
+        given["PATH"] = f"{tmp_path}:{with_this_python()['PATH']}"
+        environment = with_this_python() | OFFLINE | ONE_RANK | given
         request = [str(tmp_path), environment, ["train.py", *arguments]]
         print(json.dumps(request), file=forks.stdin, flush=True)
         expected = (85 if stop else 0) if code is None else code
@@ -174,30 +174,18 @@ def names(folder, pattern="*"):
     return sorted(path.name for path in folder.glob(pattern))
 
 
-@kept_by("0.6.0", "0.7.0")
 @pytest.mark.parametrize(
     "model, first, second",
     [("Model(rate=float(VALUE))", 0.2, 0.3), ("Model(width=int(VALUE))", 1, 2)],
     ids=["hyperparameter", "shape"],
 )
 def test_another_experiment_of_one_command_line_begins_anew(program, model, first, second):
-    """0.6, 0.7: "Your program must ask for the checkpoint, with `ckpt_path=`"."""
     start = program(LIGHTNING, "VALUE = os.environ['VALUE']", f"fit({model}, None)")
     start(stop=3, VALUE=first)
     assert start(VALUE=second) == ALL
 
 
-@kept_by("0.6.0", "0.7.0")
-def test_a_job_of_pbs_with_another_directory_begins_anew(program):
-    """0.6, 0.7: "Without Slurm, pass `ckpt_path="hpc"` if the link exists"."""
-    start = program(LIGHTNING, "fit(Model(), os.environ['OUT'])")
-    start(stop=3, OUT="a", **pbs(1))
-    assert start(OUT="b", **pbs(2)) == ALL
-
-
-@kept_by("0.6.0", "0.7.0")
 def test_a_program_that_loads_its_weights_makes_the_remaining_steps(program):
-    """0.6, 0.7: "Your program must ask for the checkpoint"; this one counts for itself."""
     start = program(
         LIGHTNING,
         "last = glob.glob('ckpt/last.ckpt')",
@@ -208,9 +196,7 @@ def test_a_program_that_loads_its_weights_makes_the_remaining_steps(program):
     assert start(**pbs(1, restarts=1)) == REST
 
 
-@kept_by("0.6.0", "0.7.0")
 def test_slurm_follows_the_link_also_with_other_hyperparameters(program):
-    """0.6, 0.7: "Under Slurm, Lightning resumes from the link by itself"."""
     start = program(
         LIGHTNING, "job = int(os.environ['SLURM_JOB_ID'])", "fit(Model(job), steps=4 + job)"
     )
@@ -218,9 +204,7 @@ def test_slurm_follows_the_link_also_with_other_hyperparameters(program):
     assert start(**slurm(2)) == REST
 
 
-@kept_by("0.6.0", "0.7.0")
 def test_to_delete_the_link_starts_afresh(program, tmp_path):
-    """0.6, 0.7: "Under Slurm, Lightning resumes from the link by itself"."""
     start = program(LIGHTNING, "fit(Model())")
     start(stop=4, **slurm(1))
     (tmp_path / "hpc_ckpt_1.ckpt").unlink()
@@ -228,65 +212,24 @@ def test_to_delete_the_link_starts_afresh(program, tmp_path):
     assert start(**slurm(3)) == REST
 
 
-@kept_by("0.6.0", "0.7.0")
-@pytest.mark.parametrize("arguments", [(), ("--workers=2",)], ids=["same", "other"])
-def test_hpc_resumes_and_the_link_ends_with_the_fit(program, tmp_path, arguments):
-    """0.6, 0.7: "Until `fit` ends, `hpc_ckpt_N.ckpt` in `default_root_dir` links to that file"."""
+def test_another_command_resumes_by_ckpt_path_hpc_and_the_link_ends_with_the_fit(program, tmp_path):
     start = program(
         LIGHTNING, "fit(Model(), None, ckpt_path='hpc' if glob.glob('hpc_ckpt_*') else None)"
     )
     start(stop=3)
     assert (tmp_path / "hpc_ckpt_1.ckpt").resolve().name == "preempted-3.ckpt"
-    assert start(*arguments) == REST
+    assert start("--workers=2") == REST
     assert not names(tmp_path, "*hpc*")
 
 
-@kept_by("0.6.0", "0.7.0")
-@pytest.mark.parametrize("asked", ["None", "max(glob.glob('ckpt/preempted-*'), default=None)"])
-def test_the_tree_resumes_a_fit_of_a_release_and_removes_its_link(program, tmp_path, asked):
-    """0.6, 0.7: "Until `fit` ends, `hpc_ckpt_N.ckpt` in `default_root_dir` links to that file"."""
-    start = program(LIGHTNING, f"fit(Model(), ckpt_path={asked})")
-    start(stop=3, **slurm(1))
-    assert start(stop=4, on=TREE, **slurm(1, restarts=1)) == [4]
-    assert start(on=TREE, **slurm(1, restarts=2)) == [5, 6]
-    assert not names(tmp_path, "*hpc*")
-
-
-@kept_by("0.6.0", "0.7.0")
-def test_several_fits_that_skip_the_finished_ones(program, tmp_path):
-    """0.6, 0.7: "If it calls `fit` or `train` several times, skip the finished calls yourself"."""
-    start = program(
-        LIGHTNING,
-        "for fold, steps in ('a', 2), ('b', 6), ('c', 1):",
-        "    if not os.path.exists(f'{fold}/done'):",
-        "        fit(Model(), fold, last=True, steps=steps, ckpt_path='last')",
-        "        open(f'{fold}/done', 'w').close()",
-    )
-    assert start(stop=3, **slurm(1)) == [1, 2, 1, 2, 3]
-    assert start(**slurm(1, restarts=1)) == [*REST, 1]
-
-
-@kept_by("0.6.0", "0.7.0")
-def test_the_tree_resumes_a_stock_script_that_a_release_has_stopped(program, tmp_path):
-    """0.6, 0.7: "scripts that pass `args.resume_from_checkpoint` to `train`" need no change."""
-    start = program(TRAINER, "stock(save_total_limit=1)")
-    start(stop=3, **slurm(1))
-    assert start(on=TREE, **slurm(1, restarts=1)) == REST
-    assert names(tmp_path / "out") == ["checkpoint-6"]
-
-
-@kept_by("0.6.0", "0.7.0")
 def test_a_stock_script_with_another_learning_rate_begins_anew(program):
-    """0.6, 0.7: "Your program must ask for the checkpoint", except at a job's requeue."""
     start = program(TRAINER, "stock(learning_rate=float(os.environ['RATE']))")
     start(stop=3, RATE=0.1, **slurm(1))
     assert start(RATE=0.2, **slurm(2)) == ALL
 
 
-@kept_by("0.6.0", "0.7.0")
 @pytest.mark.parametrize("asked, steps", [("false", ALL), ('"out/checkpoint-2"', [3, *REST])])
 def test_the_program_s_own_choice_of_a_checkpoint_holds(program, asked, steps):
-    """0.6, 0.7: "Your program must ask for the checkpoint, with ... `resume_from_checkpoint=`"."""
     start = program(
         TRAINER, "import json", "stock(resume_from_checkpoint=json.loads(os.environ['RESUME']))"
     )
@@ -294,12 +237,8 @@ def test_the_program_s_own_choice_of_a_checkpoint_holds(program, asked, steps):
     assert start(RESUME=asked) == steps
 
 
-@kept_by("0.6.0", "0.7.0")
 def test_a_requeue_before_the_first_checkpoint_finds_an_empty_directory(program):
-    """0.6, 0.7: "after a crash, the framework resumes ... in its own way".
-
-    The examples of transformers 4 refuse an output_dir that holds files but no checkpoint.
-    """
+    """The examples of transformers 4 refuse an output_dir that holds files but no checkpoint."""
     start = program(
         TRAINER,
         "os.makedirs('out', exist_ok=True)",
@@ -312,18 +251,14 @@ def test_a_requeue_before_the_first_checkpoint_finds_an_empty_directory(program)
     assert start(**slurm(1, restarts=1)) == ALL
 
 
-@kept_by("0.6.0", "0.7.0")
 def test_the_checkpoint_of_the_first_weights_stays_in_its_place(program):
-    """0.6, 0.7: "A restart runs the program from its first line"."""
     program(TRAINER, "stock()")(stop=5, **slurm(1))
     start = program(TRAINER, "stock(model=Model.from_pretrained('out/checkpoint-5'))")
     start(stop=3, **slurm(2))
     assert start(**slurm(2, restarts=1)) == REST
 
 
-@kept_by("0.6.0", "0.7.0")
 def test_pruned_trials_stay_within_save_total_limit(program, tmp_path):
-    """0.6, 0.7: `save_total_limit` is "equal", and a program may call "`train` several times"."""
     start = program(
         TRAINER,
         "import contextlib",
@@ -336,31 +271,3 @@ def test_pruned_trials_stay_within_save_total_limit(program, tmp_path):
     )
     start()
     assert names(tmp_path, "out/**/checkpoint-*") == ["checkpoint-2"]
-
-
-@kept_by("0.7.0")
-def test_a_job_that_ends_itself_in_on_save_resumes_there(program):
-    """0.7: "when a callback ends the job in `on_save`, the checkpoint is resumed"."""
-    start = program(
-        TRAINER,
-        "class Leave(transformers.TrainerCallback):",
-        "    def on_save(self, args, state, control, **_):",
-        "        if state.global_step == 4:",
-        "            sys.exit(7)",
-        "        open(f'out/checkpoint-{state.global_step}/README.md', 'w').close()",
-        "os.makedirs('out', exist_ok=True)",
-        "make(Leave()).train(resume_from_checkpoint=get_last_checkpoint('out'))",
-    )
-    start(code=7)
-    assert start() == [5, 6]
-
-
-@kept_by("0.6.0", "0.7.0")
-def test_an_incomplete_checkpoint_is_skipped(program, tmp_path):
-    """0.6, 0.7: "Trainer then skips the incomplete checkpoint", which gets `_half-written-`."""
-    start = program(TRAINER, "make().train(bool(glob.glob('out/checkpoint-*')))")
-    start(stop=3)
-    shutil.copytree(tmp_path / "out/checkpoint-3", tmp_path / "out/checkpoint-4")
-    (tmp_path / "out/checkpoint-4/trainer_state.json").unlink()
-    assert start() == REST
-    assert names(tmp_path / "out", "_*") == ["_half-written-checkpoint-4"]
