@@ -80,10 +80,10 @@ test-slow: $(VENV)/frameworks openmpi-install  ## the slow tests of what you cha
 gate:  ## what every commit must pass: .ci/run; 20 minutes, as root
 	.ci/run
 
-# One process runs a whole file, since the tests of many files share a costly launch.
+# One process runs a whole file, since the tests of many files share a costly launch. tests/conftest.py puts the long ones first.
 promise-test: $(VENV)/frameworks  ## the slow tests of README's promises; as root
 	$(MAKE) zoo-install ZOO=schnetpack
-	PROMISES=required $(PYTEST) --dist loadfile -m "promise and slow and not mpi and not open_mpi"
+	PROMISES=required $(PYTEST) --dist loadfile --no-loadscope-reorder -m "promise and slow and not mpi and not open_mpi"
 
 mpi-test: $(VENV)/dev-$(MPI)
 	for n in $(MPI_RANKS); do mpirun -n $$n pytest -q -m "$(MPI_TESTS)" || exit 1; done
@@ -119,10 +119,11 @@ openmpi-install: $(VENV)/run-$(MPI)
 	+$(OPEN_MPI) .venv-openmpi/dev-openmpi
 	@echo $(call SITE_PACKAGES,$(VENV)) > $(call SITE_PACKAGES,.venv-openmpi)/frameworks.pth
 
-# On two nodes, only the files of PyTorch's backend whose calls take other paths there; `make mpi-layouts` runs all.
+# On two nodes, only the files of PyTorch's backend whose calls take other paths there, and that `bridge-test`
+# does not run on two nodes too. `make mpi-layouts` runs all.
 ci-mpi: $(VENV)/frameworks
 	PROMISES=required $(MAKE) mpi-test
-	HPCAI_RANKS_PER_NODE=2 mpirun -n 3 pytest -q $(patsubst %,tests/torch/test_%.py,like_gloo group hooks buckets horovod) -m promise
+	HPCAI_RANKS_PER_NODE=2 mpirun -n 3 pytest -q $(patsubst %,tests/torch/test_%.py,hooks buckets horovod) -m promise
 
 # Side by side, since ranks that recover from a failure mostly wait.
 ci-open-mpi: $(VENV)/frameworks openmpi-install

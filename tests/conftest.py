@@ -32,6 +32,10 @@ for _package in Path(__file__).parent.glob("support/*/__init__.py"):
 LAUNCHED = launch()
 UNDER_LAUNCHER = bool(LAUNCHED.name)
 
+# They wait for a scheduler, or launch frameworks. If they came last, the other processes of pytest
+# would be idle meanwhile.
+LONG_TESTS = ("tests/submit/", "tests/zoo/", "tests/torch/", "tests/test_pages.py")
+
 # A test that opens an s3:// URL without a server of its own must reach neither a cloud nor a
 # machine's metadata service.
 os.environ |= {"AWS_EC2_METADATA_DISABLED": "true", "AWS_ENDPOINT_URL": "http://127.0.0.1:9"}
@@ -87,7 +91,7 @@ def pytest_pycollect_makeitem():
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items):
-    """Keep the MPI tests under a launcher, and the others without one."""
+    """Keep the MPI tests under a launcher, and the others without one. Put long tests first."""
     with_mpi = UNDER_LAUNCHER or config.option.with_mpi or config.option.only_mpi
     selected = []
     deselected = []
@@ -101,6 +105,8 @@ def pytest_collection_modifyitems(config, items):
         runs = with_mpi if is_mpi else not UNDER_LAUNCHER
         (selected if runs else deselected).append(item)
     config.hook.pytest_deselected(items=deselected)
+    if "slow" in config.getoption("-m").split(" and "):
+        selected.sort(key=lambda item: not item.nodeid.startswith(LONG_TESTS))
     items[:] = selected
 
 

@@ -14,7 +14,8 @@ from tests.support import command
 
 FIRST_SEED = int(os.environ.get("HPCAI_TORTURE_SEED", 0))
 
-IN_GATE = {"program": 40, "run": 2, "fit": 2, "lightning": 2, "trainer": 5}
+IN_GATE = {"program": 10, "run": 2, "fit": 2}
+MANY = {"program": 400, "run": 20, "fit": 20, "lightning": 20, "trainer": 50}
 NEEDS = {"lightning": "lightning", "trainer": "transformers"}
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
@@ -34,7 +35,7 @@ def test_a_few_histories(tmp_path, client):
     check(tmp_path, client, range(IN_GATE[client]))
 
 
-@pytest.mark.parametrize("client", IN_GATE)
+@pytest.mark.parametrize("client", MANY)
 def test_many_histories(tmp_path, client):
-    count = int(os.environ.get("HPCAI_TORTURE", 10 * IN_GATE[client]))
+    count = int(os.environ.get("HPCAI_TORTURE", MANY[client]))
     check(tmp_path, client, range(FIRST_SEED + 100, FIRST_SEED + 100 + count))

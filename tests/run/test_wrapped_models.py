@@ -10,7 +10,6 @@ torch = pytest.importorskip("torch")
 pytestmark = [pytest.mark.slow, command.needs_mpirun]
 
 
-@pytest.mark.promise
 def test_a_sharded_model_resumes_bit_for_bit_and_under_other_wrappers(tmp_path, monkeypatch):
     def train(ranks, cases):
         program = [Path(__file__).with_name("wrapped_program.py")]

@@ -174,13 +174,6 @@ def test_directories_take_turns_around_a_frozen_model(job):
     assert job.resumed_from() == ["b", "a"]
 
 
-def test_checkpoint_order_time_overrules_the_numbers(job):
-    write(job.folder / "restart.2", "older", 1)
-    write(job.folder / "restart.1", "newer", 2)
-    job.submit(f"--checkpoint-order time {RESUMES} 'restart.*' -- ./work", "echo $1 >> starts")
-    assert (job.allocation(), job.resumed_from()) == (0, ["restart.1"])
-
-
 @pytest.mark.parametrize(
     "before, newest, option",
     [

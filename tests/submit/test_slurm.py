@@ -272,7 +272,6 @@ def kill_orphans(folder):
                 os.kill(int(process.name), signal.SIGKILL)
 
 
-@pytest.mark.promise
 def test_a_job_whose_node_dies_goes_on_elsewhere(slurm, tmp_path):
     """Under Open MPI by mpirun, which ends with 0 when it loses a node."""
     launcher = "mpirun" if OPEN_MPI else "srun-pmi2"
@@ -451,7 +450,7 @@ def test_srun_starts_the_console_script_in_a_folder_with_a_checkout(slurm, tmp_p
     assert json.loads((tmp_path / "runs/digits-make/summary.json").read_text())["ranks"] == 2
 
 
-@pytest.mark.parametrize("launcher", [pytest.param("auto", marks=pytest.mark.promise), "mpirun"])
+@pytest.mark.parametrize("launcher", ["auto", "mpirun"])
 def test_a_pytorch_loop_with_workers_goes_through_three_allocations(slurm, tmp_path, launcher):
     pytest.importorskip("torch")
 

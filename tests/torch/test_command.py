@@ -186,10 +186,7 @@ NEED_A_GPU = {
 }
 
 
-@pytest.mark.parametrize(
-    "name",
-    [pytest.param("device_ids", marks=pytest.mark.promise), *list(NEED_A_GPU)[1:]],
-)
+@pytest.mark.parametrize("name", NEED_A_GPU)
 def test_an_error_that_cuda_as_cpu_cures_names_it(monkeypatch, tmp_path, name):
     monkeypatch.chdir(tmp_path)
     source = f"dist.init_process_group('gloo')\n{NEED_A_GPU[name]}"

@@ -89,7 +89,7 @@ HANGS = {
     "name, per_node",
     [
         pytest.param("one makes a group", "2", marks=pytest.mark.promise),
-        pytest.param("long backward pass", "2", marks=pytest.mark.promise),
+        ("long backward pass", "2"),
         *((name, "1") for name in HANGS),
     ],
 )

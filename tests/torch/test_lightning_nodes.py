@@ -96,7 +96,7 @@ SEVERAL_RANKS_A_NODE = [(ONE, ["fit", "predict"], [ALL, ALL]), (AUTO, ["fit"], [
 @pytest.mark.parametrize(
     "package, ranks, per_node, first",
     [
-        pytest.param("lightning", 2, 1, ONE_RANK_A_NODE, marks=pytest.mark.promise),
+        ("lightning", 2, 1, ONE_RANK_A_NODE),
         ("pytorch_lightning", 2, 1, ONE_RANK_A_NODE),
         ("lightning", 2, 1, []),
         ("lightning", 2, 2, SEVERAL_RANKS_A_NODE),

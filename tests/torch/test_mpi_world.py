@@ -89,7 +89,6 @@ def test_only_a_program_that_asks_for_mpi_gets_all_ranks():
     assert seen["hosts"] == seen["world of a child"] == 1
 
 
-@pytest.mark.promise
 def test_a_world_of_one_equals_torchrun():
     words = ("--no-python", "looks", "children")
     seen = under_hpcai("--mpi-world", "self", *words, HPCAI_RANKS_PER_NODE="1")
@@ -160,7 +159,7 @@ def test_under_torchrun_each_process_is_told_that_it_is_alone(tmp_path, line, wa
 @pytest.mark.parametrize(
     "first, options, notices",
     [
-        pytest.param("from mpi4py import MPI", (), 1, marks=pytest.mark.promise),
+        ("from mpi4py import MPI", (), 1),
         ("from mpi4py import MPI", ("--mpi-world", "self"), 0),
         ("", (), 0),
     ],

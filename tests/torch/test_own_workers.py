@@ -127,7 +127,7 @@ def launch(monkeypatch, tmp_path):
     return run
 
 
-@pytest.mark.parametrize("name", with_promise(TWICE, "after a group"))
+@pytest.mark.parametrize("name", TWICE)
 def test_a_command_that_trains_twice_is_told_so(launch, name):
     line, cure = TWICE[name]
     code, _, _ = launch(
@@ -147,7 +147,6 @@ def test_another_training_is_told_first_that_it_will_not_be_saved(launch, name):
     assert err.index(UNSAVED) < err.rindex("trained")
 
 
-@pytest.mark.promise
 def test_ordinary_subprocesses_are_left_alone(launch, tmp_path):
     (tmp_path / "site").mkdir()
     (tmp_path / "site/sitecustomize.py").write_text("MARK = 'mine'")

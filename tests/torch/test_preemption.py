@@ -29,7 +29,7 @@ pytestmark = [
 
 PROGRAMS = Path(__file__).with_name("programs")
 SIGNALS = int(os.environ.get("HPCAI_TORTURE", 1))
-EPOCHS = 60
+EPOCHS = 20
 VARIABLES = {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
 
 

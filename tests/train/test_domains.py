@@ -20,7 +20,6 @@ def losses(folder):
     return [json.loads(line)["loss"] for line in lines]
 
 
-@pytest.mark.promise
 def test_it_learns_as_on_one_rank_and_resumes_after_a_kill(tmp_path):
     alone, whole, killed = (tmp_path / name for name in ("alone", "whole", "killed"))
     assert run(1, *FLAGS, "--run-dir", alone)[0] == 0

@@ -49,8 +49,8 @@ LLAMA = {
     "eval_samples": 2,
 }
 CODEC = {"compress": "topk:0.25", "compress_smallest": 1}
-PROMISED = {"zero": {"zero": 3}, "pipeline": {"mesh": "pp=2"}, "codec": CODEC}
-JOBS = PROMISED | {
+WITH_REAL_SIGNALS = {"zero": {"zero": 3}, "pipeline": {"mesh": "pp=2"}, "codec": CODEC}
+JOBS = WITH_REAL_SIGNALS | {
     "zero-overlapped": {"zero": 3, "overlap": "always", "dtype": "bf16", "recompute": True},
     "zero-codec": {"zero": 2, "compress": "int8", "compress_smallest": 1},
     "tensors": {"mesh": "tp=2,pp=2", "dropout": 0.25},
@@ -178,7 +178,7 @@ def launch(ranks, call):
 def with_real_signals():
     comm = hpcai.init()
     watch(setattr, lambda: signal.raise_signal(signal.SIGUSR1))
-    for options in PROMISED.values():
+    for options in WITH_REAL_SIGNALS.values():
         job = LLAMA | options | {"layers": 2}
         assert_soon(signal_each_micro_batch(comm, job, comm.size - 1), job)
         comm.barrier()
@@ -186,7 +186,6 @@ def with_real_signals():
 
 
 @needs_mpirun
-@pytest.mark.promise
 def test_a_real_signal_is_answered_within_a_micro_batch():
     status, _, errors = launch(2, "with_real_signals()")
     assert status == 0, errors[-3000:]

@@ -70,13 +70,19 @@ def export_peak(*arguments):
     return int(done.stdout.split()[-1])
 
 
-@pytest.mark.promise
 @command.needs_mpirun
-def test_a_rank_holds_its_share_and_a_few_layers_from_start_to_end(tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    "stages",
+    [
+        pytest.param(["a seed"], marks=pytest.mark.promise, id="start"),
+        pytest.param(LIFE, id="life"),
+    ],
+)
+def test_a_rank_holds_its_share_and_a_few_layers(tmp_path, monkeypatch, stages):
     monkeypatch.chdir(tmp_path)
     Path("t.txt").write_text("to be or not to be, that is the question\n" * 20)
     tiny = trained("--model llama --layers 8 --width 16 --run-dir tiny --steps 1 --zero 3")
-    for stage, flags in LIFE.items():
+    for stage in stages:
         if stage == "a pretrained model":
             tiny_export = export_peak("tiny", "--to", "hf", "--output", "tiny-hf")
             for form in ("hf", "safetensors"):
@@ -84,7 +90,7 @@ def test_a_rank_holds_its_share_and_a_few_layers_from_start_to_end(tmp_path, mon
                 assert peak - tiny_export < 3 * LAYER_BYTES + 2 * 2**23, form  # and two requests
 
         in_pieces = stage in ("a resume from it", "16 bits")
-        summary = trained(flags, **{"program": ("-c", IN_PIECES)} if in_pieces else {})
+        summary = trained(LIFE[stage], **{"program": ("-c", IN_PIECES)} if in_pieces else {})
         account = summary["memory"]
         peak = summary["peak_memory"] - tiny["peak_memory"]
         assert peak == pytest.approx(sum(account.values()), rel=0.2), stage

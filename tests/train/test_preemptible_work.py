@@ -116,9 +116,7 @@ def signal_each_phase():
 
 
 @needs_mpirun
-@pytest.mark.parametrize(
-    "job", [pytest.param("files", marks=pytest.mark.promise), "epochs", "pipeline", "conversations"]
-)
+@pytest.mark.parametrize("job", ["files", "epochs", "pipeline", "conversations"])
 def test_a_signal_in_any_phase_loses_no_step(tmp_path, job):
     pytest.importorskip("tokenizers")
     code = f"import os, {__name__} as t; os.chdir({str(tmp_path)!r}); t.signal_each_phase()"

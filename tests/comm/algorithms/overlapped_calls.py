@@ -1,6 +1,10 @@
-"""On 8 ranks: overlapped calls have the bits of the Python executor, which overlaps nothing."""
+"""On 8 ranks: overlapped calls have the bits of the Python executor, which overlaps nothing.
+
+The arguments are indices of CASES.
+"""
 
 import os
+import sys
 import zlib
 from functools import partial
 from unittest import mock
@@ -64,7 +68,8 @@ def main():
     hierarchical.BYTES_PER_PEER = 100_000  # several blocks
     links.FABRIC = links.FABRIC._replace(segment_bytes=70_000, column_bytes=1)
     links.Links.way = lambda *_: links.Way()  # whatever a trial would find
-    for per_node, threads, variables in CASES:
+    for index in sys.argv[1:]:
+        per_node, threads, variables = CASES[int(index)]
         variables = variables | {"HPCAI_RANKS_PER_NODE": str(per_node), "HPCAI_LOSSLESS": "0"}
         with mock.patch.dict(os.environ, variables), with_threads(threads):
             with mock.patch.object(native, "_row", wraps=native._row) as row:

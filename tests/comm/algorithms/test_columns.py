@@ -135,17 +135,24 @@ def test_gpus_python_and_tcp_work_on_whole_blocks(pacing):
 
 
 @pytest.mark.slow
-@pytest.mark.promise
 @pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
-def test_real_ranks_get_the_bits_of_the_python_executor():
+@pytest.mark.parametrize(
+    "cases",
+    [
+        pytest.param([0], marks=pytest.mark.promise, id="first"),
+        pytest.param(range(1, 8), id="others"),
+    ],
+)
+def test_real_ranks_get_the_bits_of_the_python_executor(cases):
     code, out, err = command.run(
         8,
+        *cases,
         program=("-m", "tests.comm.algorithms.overlapped_calls"),
         limit=400,
         MPIR_CVAR_ENABLE_HEAVY_YIELD="1",
     )
     assert code == 0, err[-3000:]
-    assert out.count("equal") == 8
+    assert out.count("equal") == len(cases)
 
 
 @pytest.mark.slow

@@ -31,7 +31,7 @@ class Model(lightning.LightningModule):
 
     def training_step(self, x):
         (folder / "training").touch()
-        time.sleep(0.1 * (folder / "slow").exists())
+        time.sleep(0.3 * (folder / "slow").exists())
         is_last_rank = self.global_rank == self.trainer.world_size - 1
         if is_last_rank and (folder / f"signal-{self.global_step}").exists():
             (folder / f"signal-{self.global_step}").unlink()

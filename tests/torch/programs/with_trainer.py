@@ -21,7 +21,7 @@ STEPS_OF_EPOCH = 4
 class Model(torch.nn.Linear):
     def forward(self, x, labels):
         (folder / "training").touch()
-        time.sleep(0.1 * (folder / "slow").exists())
+        time.sleep(0.3 * (folder / "slow").exists())
         is_last_rank = arguments.process_index == arguments.world_size - 1
         request = folder / f"signal-{trainer.state.global_step}"
         if self.training and is_last_rank and request.exists():
