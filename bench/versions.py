@@ -318,7 +318,7 @@ def make_collective(name: str, comm: Any, size: str, way: str = "") -> Callable[
 
     from bench.harness import size_of
 
-    symmetric = getattr(comm, "symmetric_empty", None) or comm.empty  # its name in old checkouts
+    symmetric = comm.symmetric_empty
     allocate = symmetric if way == "symmetric" else np.empty
     x = allocate((comm.size, size_of(size) // 4 // comm.size), np.float32)
     x[:] = 0

@@ -113,7 +113,7 @@ def exit_codes() -> Table:
     """Return the exit codes of programs that end with an error."""
     names: dict[int, list[str]] = {}
     types = (member for member in vars(errors).values() if isinstance(member, type))
-    for kind in dict.fromkeys(types):  # an old name repeats its class
+    for kind in types:
         # The exit code of Preempted depends on the signal.
         if issubclass(kind, errors.HpcaiError) and kind is not errors.Preempted:
             names.setdefault(kind.exit_code, []).append(f"`{kind.__name__}`")

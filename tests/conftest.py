@@ -121,7 +121,7 @@ def pytest_runtest_setup():
 @functools.cache
 def _usual_threads():
     importlib.import_module("numpy")
-    pools.default_threads(placement.cores_per_rank())
+    pools.fit(pools.CoreShare(placement.cores_per_rank(), defaults=[len(os.sched_getaffinity(0))]))
     return blas.threads or 1, threads.team.threads
 
 

@@ -21,7 +21,7 @@ from hpcai.reduce.buckets.counting import Counting, sent_bytes
 from hpcai.reduce.reducers.codec_table import CHOICES, by_name
 from hpcai.tools.shrink.methods import METHODS
 from hpcai.tools.shrink.methods import OPTIONS as METHOD_OPTIONS
-from hpcai.train.options.options import GROUPS, RENAMED, Options
+from hpcai.train.options.options import GROUPS, Options
 from tests.support import pages, reference
 
 pytestmark = pytest.mark.skipif(not pages.DOCS.exists(), reason="installed without docs")
@@ -175,9 +175,7 @@ def test_every_group_of_options_is_on_the_page():
 
 
 def test_pages_name_no_option_that_there_is_not():
-    """Nor one by an earlier name; options of other programs stand in blocks of code or behind their
-    program's name.
-    """
+    """Options of other programs stand in blocks of code or behind their program's name."""
     known = {field.name.replace("_", "-") for field in dataclasses.fields(Options)} | {
         "config",
         "print-config",
@@ -192,10 +190,7 @@ def test_pages_name_no_option_that_there_is_not():
         if "notes" in path.parts:
             continue
         for name in COMMAND.findall(re.sub(r"<!--.*?-->", "", path.read_text())):
-            assert name in known, (
-                f"{path.name}: "
-                f"--{name}{' has another name now' if name.replace('-', '_') in RENAMED else ''}"
-            )
+            assert name in known, f"{path.name}: --{name}"
 
 
 OTHERS = {
@@ -288,7 +283,7 @@ def test_links_between_files_lead_somewhere():
 
 
 def test_the_reference_names_the_members_that_it_shows():
-    """A bare `:members:` would also show old names and internal members."""
+    """A bare `:members:` would also show internal members."""
     for path in (pages.DOCS / "reference").glob("*.md"):
         assert not re.search(r":members: *$", path.read_text(), re.MULTILINE), path.name
 

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
@@ -175,9 +174,8 @@ class Communicator:
         self._fast_chunk = self.dispatch.fast_chunk
 
     def __repr__(self) -> str:
-        # Programs print this text, so it keeps the released word for a transport.
-        wire = type(self.transport).__name__.replace("Transport", "Wire")
-        return f"Communicator(rank={self.rank}, size={self.size}, wire={wire})"
+        transport = type(self.transport).__name__
+        return f"Communicator(rank={self.rank}, size={self.size}, transport={transport})"
 
     @property
     def runner(self) -> Runner:
@@ -550,11 +548,6 @@ class Communicator:
             on_gpu = self.dispatch.repeat_on_gpu
             if on_gpu and status == NOT_HERE and on_gpu("allreduce", x, op, 0, algorithm, None):
                 return x
-            # A view of some fields needs a copy too, but its error is the dtype, not strides.
-            is_vector = isinstance(x, np.ndarray) and x.ndim == 1 and not x.dtype.names
-            if is_vector and checks.needs_c_order("allreduce", x):
-                # Other strided arrays are copied. Here released programs catch the error.
-                self.dispatch.refuse("allreduce", ValueError(checks.STRIDED_VECTOR_ERROR))
             return self._checked(status, "allreduce", x, op, 0, algorithm, out)
         return x
 
@@ -1217,22 +1210,3 @@ class Communicator:
             known = None if self._memory or self.size == 1 else self.runner.selection
             self._selection = known or cost_model.agree(self.transport, self.layout)
         return self._selection
-
-    # Deprecated members that released.txt cannot express, since they differ in more than the name.
-
-    @property
-    def node(self) -> Communicator:
-        """Deprecated: use `split_by_node()`."""
-        return self.split_by_node()
-
-    @property
-    def choice(self) -> cost_model.Selection:
-        """Deprecated: use `selection()`."""
-        return self.selection()
-
-    def empty(self, shape: int | Sequence[int], dtype: Any = np.float32) -> Array:
-        """Deprecated: use `symmetric_empty`."""
-        warnings.warn(
-            "comm.empty is called comm.symmetric_empty now", DeprecationWarning, stacklevel=2
-        )
-        return self.symmetric_empty(shape, dtype)

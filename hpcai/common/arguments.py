@@ -83,9 +83,6 @@ class Parser(argparse.ArgumentParser, Generic[T]):
         flags = declaration.flags or [flag(name)]
         is_required = field.default is REQUIRED
         self._groups[declaration.group].add_argument(*flags, required=is_required, **settings)
-        settings["help"] = argparse.SUPPRESS  # old flags work, but --help does not show them
-        for old in declaration.old_flags:
-            self.add_argument(old, **settings)
 
     def add_command(
         self, name: str, summary: str, options_class: type[Any], metavar: str = "COMMAND"

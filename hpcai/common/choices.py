@@ -118,7 +118,7 @@ def defaults(table: Mapping[str, Choice], option: str) -> str:
 def values(choice: Choice, options: Any) -> dict[str, Any]:
     """Return the values of a row's options: the user's, else the row's defaults.
 
-    Options of an older version may lack some.
+    Stored options may lack some.
     """
     resolved = {}
     for name, default in choice.options.items():

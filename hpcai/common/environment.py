@@ -149,12 +149,10 @@ _TRAIN_OPTIONS = """
     keep_checkpoints signals kv_heads architecture lora_rank lora_alpha lora_targets elastic
     spare_ranks redundancy stall_timeout private guard guard_every guard_action robust
     robust_momentum adam_beta1 adam_beta2 adam_epsilon lr_final eval_steps eval_samples
-    test_fraction no_decay checkpoint_minutes complete_step
-    run checkpoints keep clip schedule warmup decay_steps metrics trace label ignore categorical
-    chunks pipeline spares sample grain reduction algorithm compress_warmup config
+    test_fraction no_decay checkpoint_minutes complete_step config
 """
 TRAIN_OPTIONS = tuple(_TRAIN_OPTIONS.split())
-"""The options of hpcai.train and their aliases; each may be a variable (HPCAI_LR).
+"""The options of hpcai.train; each may be a variable (HPCAI_LR).
 
 A test compares them with Options.
 """

@@ -30,7 +30,6 @@ class OptionDeclaration(NamedTuple):
     reader: Reader | None
     group: str | None
     flags: Sequence[str]
-    old_flags: Sequence[str]
     is_positional: bool
     settings: dict[str, Any]
 
@@ -52,7 +51,6 @@ def option(
     *,
     group: str | None = None,
     flags: Sequence[str] = (),
-    old_flags: Sequence[str] = (),
     **settings: Any,
 ) -> Any:
     """Declare a dataclass field as an option. A field whose default is False is a switch.
@@ -64,11 +62,10 @@ def option(
         reader: converts and checks the value. Without one the value stays a string.
         group: the heading in --help.
         flags: the spellings, if they are not just the field's name, as in ("-b", "--begin").
-        old_flags: spellings of released versions, which work but are not shown.
         settings: further arguments of argparse's add_argument, such as metavar and choices.
     """
     declaration = OptionDeclaration(
-        help, reader, group, flags, old_flags, is_positional=False, settings=settings
+        help, reader, group, flags, is_positional=False, settings=settings
     )
     return dataclasses.field(default=default, metadata={"option": declaration})
 
@@ -78,7 +75,7 @@ def positional(
 ) -> Any:
     """Declare a dataclass field as a positional argument. The arguments are as for `option`."""
     declaration = OptionDeclaration(
-        help, reader, group=None, flags=(), old_flags=(), is_positional=True, settings=settings
+        help, reader, group=None, flags=(), is_positional=True, settings=settings
     )
     return dataclasses.field(default=default, metadata={"option": declaration})
 

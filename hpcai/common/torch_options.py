@@ -55,7 +55,7 @@ class TorchOptions:
         False,
         "the program is an installed command, as for torchrun; without this option a file of "
         "that name comes first",
-        old_flags=["--no_python"],
+        flags=["--no-python", "--no_python"],
     )
     mpi_world: str = option(
         "auto",

@@ -8,12 +8,9 @@ from typing import Any
 import numpy as np
 
 from hpcai import ops
-from hpcai.common.xp import DTYPES, Array
+from hpcai.common.xp import Array
 from hpcai.nn.layers import buffer
 from hpcai.nn.models import Model
-
-STORAGE = {"f16": np.dtype(DTYPES["f16"]), "bf16": np.dtype(DTYPES["bf16"])}
-"""The 16-bit types of --dtype by name; arithmetic with them is in f32."""
 
 
 def with_rounding(model: Model, dtype: np.dtype) -> Model:

@@ -79,11 +79,6 @@ def _places_of(openmp: ctypes.CDLL) -> set[int]:
     return cpus
 
 
-def default_threads(count: int) -> None:
-    """As `fit`, for a process that may run on all processors of its present binding."""
-    fit(CoreShare(count, defaults=[len(os.sched_getaffinity(0))]))
-
-
 def fit(share: CoreShare) -> None:
     """Set the threads of the kernels, of all loaded libraries, and of PyTorch once it is loaded."""
     import numpy  # noqa: F401 (loads BLAS)

@@ -171,8 +171,7 @@ def layer_norm_backward_into(
 ) -> Array:
     """dx = the gradient of layer_norm_into's input. Returns dx.
 
-    centred: whether layer_norm_into had a bias, and so subtracted the mean. The spelling is that
-    of released versions.
+    centred: whether layer_norm_into had a bias, and so subtracted the mean.
     """
     weight = weight + offset if offset else weight
     if has_f32_kernel(x):

@@ -15,7 +15,7 @@ from hpcai.common.options import flag
 from hpcai.common.text import did_you_mean
 from hpcai.errors import UsageError
 from hpcai.submit.checks import NAME_BYTES
-from hpcai.train.options.options import RENAMED, Options
+from hpcai.train.options.options import Options, hint_for
 from hpcai.train.planning.files import read_options
 
 FIXED = (
@@ -50,13 +50,15 @@ def axes(sweeps: Sequence[str]) -> dict[str, list[str]]:
     varied: dict[str, list[str]] = {}
     for text in sweeps:
         name, values = _axis(text)
-        # Old names and both spellings become one name, so that an option given twice is noticed.
-        name = RENAMED.get(name.replace("-", "_"), name).replace("_", "-")
+        # Both spellings become one name, so that an option given twice is noticed.
+        name = name.replace("_", "-")
         is_option = name.replace("-", "_") in Options.__dataclass_fields__
         if not is_option or name in FIXED or name in varied:
             known = [field.replace("_", "-") for field in Options.__dataclass_fields__]
             # A real option that is fixed or repeated is no misspelling.
-            hint = did_you_mean(name, known) if name not in known else ""
+            hint = ""
+            if name not in known:
+                hint = hint_for(name.replace("-", "_")) or did_you_mean(name, known)
             raise UsageError(
                 f"--sweep cannot vary {name!r}{hint}: expected an option of hpcai.train, once, "
                 f"and none of {', '.join(FIXED)}"
@@ -146,7 +148,7 @@ def runs(arguments: Sequence[str], sweeps: Sequence[str]) -> list[tuple[list[str
     tasks = []
     folders = set()
     for pairs in _combinations(varied):
-        subfolder = _folder(Path(str(base.run_dir)), pairs)
+        subfolder = _folder(pairs)
         if subfolder in folders:
             raise UsageError(
                 f"--sweep: expected a folder for each run, got {subfolder!r} twice, since / "
@@ -168,19 +170,6 @@ def runs(arguments: Sequence[str], sweeps: Sequence[str]) -> list[tuple[list[str
     return tasks
 
 
-def _folder(parent: Path, pairs: Sequence[tuple[str, str]]) -> str:
-    """Return the name of a run's folder: its options with their values.
-
-    If a folder exists under old names of the options, return that, so that the sweep resumes there.
-    """
-    spellings = []  # of each NAME=VALUE, the present one first
-    for name, value in pairs:
-        old_names = [old for old, new in RENAMED.items() if new.replace("_", "-") == name]
-        names = [name, *(old.replace("_", "-") for old in old_names)]
-        spellings.append([f"{spelling}={value}" for spelling in names])
-    candidates = [",".join(parts).replace("/", "_") for parts in itertools.product(*spellings)]
-    for folder in candidates:
-        # is_dir may raise for a name that is too long; `runs` gives the better message.
-        if len(os.fsencode(folder)) <= NAME_BYTES and (parent / folder).is_dir():
-            return folder
-    return candidates[0]
+def _folder(pairs: Sequence[tuple[str, str]]) -> str:
+    """Return the name of a run's folder: its options with their values."""
+    return ",".join(f"{name}={value}" for name, value in pairs).replace("/", "_")

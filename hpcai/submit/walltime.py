@@ -12,11 +12,12 @@ from math import ceil
 from pathlib import Path
 from typing import NamedTuple
 
+from hpcai.common.option_migration import migrated_options
 from hpcai.common.text import counted
 from hpcai.errors import UsageError
 from hpcai.submit.durations import LONGEST_S, seconds, slurm_time
 from hpcai.train.checkpoints.identity import IDENTITY, IDENTITY_OF
-from hpcai.train.options.options import RENAMED, Options
+from hpcai.train.options.options import Options
 
 FEW_STEPS = 5
 """The least number of steps that must fit between the start and the signal.
@@ -35,9 +36,7 @@ SUMMARY_BYTES = 1 << 26
 
 _OF_MODELS = [name for names in IDENTITY_OF.values() for name in names]
 MUST_MATCH = [
-    RENAMED.get(name, name)
-    for name in ("data", *IDENTITY, *_OF_MODELS, "mesh", "compress")
-    if name != "seed"
+    name for name in ("data", *IDENTITY, *_OF_MODELS, "mesh", "compress") if name != "seed"
 ]
 """Options that another run must share for its step time to be used. A seed changes no speed."""
 
@@ -107,7 +106,7 @@ def summary(folder: Path) -> dict:
     fields = json.loads(_tail(path, SUMMARY_BYTES))
     if not isinstance(fields, dict) or not isinstance(fields["options"], dict):
         raise ValueError(f"{path} is not the summary of a run")
-    return fields
+    return fields | {"options": migrated_options(fields["options"])}
 
 
 def _tail(path: Path, nbytes: int) -> bytes:
@@ -124,8 +123,7 @@ def _tail(path: Path, nbytes: int) -> bytes:
 
 def _matches(summary: dict, like: Options, ranks: int) -> bool:
     """Return whether a run's summary has this many ranks, and the MUST_MATCH options of `like`."""
-    # An earlier version may have written the summary, under the options' old names.
-    recorded = {RENAMED.get(name, name): value for name, value in summary["options"].items()}
+    recorded = summary["options"]
     # The round trip turns tuples into lists, as in the summary.
     expected = json.loads(json.dumps({name: getattr(like, name) for name in MUST_MATCH}))
     if summary["ranks"] != ranks:

@@ -40,7 +40,6 @@ class GenerateOptions:
         None,
         "maximum number of new tokens (default: as many as fit into the context)",
         integer(min=1),
-        old_flags=["--most"],
     )
     temperature: float = option(0.0, "0 takes the likeliest token; 1 samples", number(min=0))
     top_k: int = option(0, "sample only from the k likeliest tokens (default: all)", integer())

@@ -223,12 +223,6 @@ def test_the_work_of_on_all_is_not_a_call_of_the_communicator():
     assert threads.run(2, program) == [(False, True)] * 2
 
 
-def test_earlier_names_of_the_transport_and_the_guard():
-    comm = threads.alone()
-    assert comm.wire is comm.transport
-    assert comm.door is comm.guard
-
-
 def test_a_failing_thread_releases_the_others_and_its_error_is_the_one_raised():
     def program(comm):
         inner = comm.split(0)

@@ -21,7 +21,7 @@ def test_a_number_in_a_string_is_no_number():
 class Example:
     source: str = positional("what to read", default="here", nargs="?")
     output: str = option(REQUIRED, "where to write")
-    max_lines: int = option(10, "at most 100 % of N", integer(min=1), old_flags=["--most"])
+    max_lines: int = option(10, "at most 100 % of N", integer(min=1))
     quiet: bool = option(False, "print nothing", flags=["-q"])
     stop: Sequence[str] = option((), "may be repeated", action="append")
 
@@ -36,14 +36,11 @@ def test_a_dataclass_gets_the_values_given_and_its_defaults():
         parser.parse([])
 
 
-def test_an_old_flag_works_but_is_neither_shown_nor_suggested():
+def test_an_option_shows_its_default_and_refuses_a_bad_value():
     parser = Parser("hpcai.example", None, Example)
-    assert parser.parse(["--output=o", "--most", "4"]).max_lines == 4
-    assert "--most" not in parser.format_help()
     assert "at most 100 % of N (default: 10)" in parser.format_help()
-    assert "--most" not in parser.suggest_option("--mots")
-    with pytest.raises(UsageError, match="--most: expected an integer from 1, got '0'"):
-        parser.parse(["--output=o", "--most", "0"])
+    with pytest.raises(UsageError, match="--max-lines: expected an integer from 1, got '0'"):
+        parser.parse(["--output=o", "--max-lines", "0"])
 
 
 def test_checking_an_output_keeps_a_link_to_a_file_that_is_yet_to_be_written(tmp_path):

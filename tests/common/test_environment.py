@@ -17,7 +17,7 @@ from hpcai.errors import UsageError
 from hpcai.submit import script
 from hpcai.submit.__main__ import main as submit
 from hpcai.train.options import parser
-from hpcai.train.options.options import RENAMED, Options
+from hpcai.train.options.options import Options
 
 PROJECT = Path(hpcai.__file__).parents[1]
 
@@ -101,9 +101,7 @@ def test_every_variable_that_is_read_is_declared():
 
 
 def test_the_names_of_training_options_are_those_of_the_dataclass():
-    assert sorted(environment.TRAIN_OPTIONS) == sorted(
-        [*Options.__dataclass_fields__, *RENAMED, "config"]
-    )
+    assert sorted(environment.TRAIN_OPTIONS) == sorted([*Options.__dataclass_fields__, "config"])
 
 
 def test_listed_launchers_exist():

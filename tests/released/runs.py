@@ -38,8 +38,8 @@ RUNS = {
             2,
             "--data npz:data/images.npz --model cnn --channels 1 --optimizer sgd --batch 16",
         ),
-        "classes": (1, f"{CSV} --label y --ignore c,z"),
-        "quantity": (1, f"{CSV} --label z --ignore y"),
+        "classes": (1, f"{CSV} --label-column y --ignore-columns c,z"),
+        "quantity": (1, f"{CSV} --label-column z --ignore-columns y"),
         "gpt": (1, f"{GPT} --layers 1"),
         "gpt-tp2-pp2": (
             4,
@@ -63,7 +63,7 @@ RUNS = {
     },
     "c37b5bfc": {"codes": (1, CODES)},
 }
-"""For each commit and run: the number of ranks, and the options as that commit spelled them."""
+"""For each commit and run: the number of ranks, and the options."""
 
 OPTIONS = {"ebc59ed": "--keep 1 --run run"} | dict.fromkeys(
     ("5da87d0", "c37b5bfc"), "--keep-checkpoints 1 --run-dir run"

@@ -68,7 +68,7 @@ def test_models_of_released_runs_predict_and_become_other_files(folder, capsys):
                 == 0
             ), capsys.readouterr().err
         if "gpt" in name:
-            assert generate([str(run), "--prompt", "12", "--most", "3"]) == 0, (
+            assert generate([str(run), "--prompt", "12", "--max-tokens", "3"]) == 0, (
                 capsys.readouterr().err
             )
         if name not in SPARSE:

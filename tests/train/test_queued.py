@@ -260,7 +260,7 @@ SAME = {
     ),
     "sample weights": (
         1,
-        "--data csv:t.csv --label label --weight-column w --model mlp --hidden 8 --batch 8",
+        "--data csv:t.csv --label-column label --weight-column w --model mlp --hidden 8 --batch 8",
     ),
     "pruned by movement": (
         1,

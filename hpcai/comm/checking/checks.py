@@ -233,12 +233,6 @@ def is_fortran(x: Array) -> bool:
     return not x.flags.c_contiguous and x.flags.f_contiguous
 
 
-STRIDED_VECTOR_ERROR = (
-    "allreduce works in place: expected a contiguous vector, got one with strides; write "
-    "allreduce(x, out=x)"
-)
-
-
 def needs_c_order(kind: str, x: Any) -> bool:
     """Return whether a call writes to a copy of `x` in C order, which is then copied back."""
     if type(x) not in (namespace(x).ndarray, np.memmap):

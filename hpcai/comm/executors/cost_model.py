@@ -39,8 +39,8 @@ from hpcai.common.xp import Array
 FILE = "collectives"
 """The name of the constants' file in the tuning cache."""
 
-OLD_FILE = "allreduce"
-"""The file's name in version 0.1, whose tunings count until the next one."""
+SECOND_FILE = "allreduce"
+"""Stored tunings may have this name too. It is only read."""
 
 RING_LATENCIES = 4
 """The ring is chosen once a node's bytes of one step take this many latencies to send.
@@ -500,11 +500,11 @@ def fitted(constants: Constants) -> dict[str, float]:
 
 
 def _read() -> dict[str, Constants]:
-    """Return the cache's constants by key. An entry of FILE replaces one of OLD_FILE."""
+    """Return the cache's constants by key. An entry of FILE replaces one of SECOND_FILE."""
 
     def parse(entry: Mapping[str, Any]) -> Constants:
         # A value that is no number, or a field of a newer version, raises here. The cache then
         # skips that entry, and the job still runs.
         return Constants(**{name: float(value) for name, value in entry.items()})
 
-    return tuning_cache.read(OLD_FILE, parse) | tuning_cache.read(FILE, parse)
+    return tuning_cache.read(SECOND_FILE, parse) | tuning_cache.read(FILE, parse)

@@ -269,8 +269,7 @@ def straggler_cost_s(total_s: float, min_s: float, ranks: int) -> float:
 def row(summary: dict[str, Any]) -> list[tuple[str, str]]:
     """Return the final table's row about waiting; an empty list if no rank was slow."""
     waiting = summary.get("waiting")
-    # Summaries of version 0.6 and earlier lack "significant" and "host".
-    if waiting is None or not waiting.get("significant", waiting["share"] >= MIN_SHOWN_FRACTION):
+    if waiting is None or not waiting["significant"]:
         return []
     return [("waiting", _describe(waiting))]
 
@@ -290,5 +289,4 @@ def _describe(waiting: dict[str, Any]) -> str:
     cost = f"{cost_s:.1f} s" if cost_s >= 1 else f"{1e3 * cost_s:.0f} ms"
     percent = min(round(100 * waiting["share"]), 100)  # several groups may wait at once
     text = f"ranks waited {cost} ({percent}% of the steps' time) for rank {waiting['late_rank']}"
-    # Summaries of version 0.6 and earlier lack "host".
-    return f"{text} on {waiting['host']}" if "host" in waiting else text
+    return f"{text} on {waiting['host']}"

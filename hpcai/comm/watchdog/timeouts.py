@@ -33,7 +33,6 @@ from hpcai.comm.watchdog import (
     watch,
 )
 from hpcai.comm.watchdog.answers import detail, listens
-from hpcai.comm.watchdog.election import LOWER as LOWER  # released under this module
 from hpcai.comm.watchdog.foreign_warnings import ForeignWarnings
 from hpcai.comm.watchdog.step_warnings import StepWarnings
 from hpcai.common import environment, log

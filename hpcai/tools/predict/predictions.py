@@ -199,7 +199,7 @@ def _open_store(work: PredictionJob, output: str | Path) -> FolderStore:
     # The split of the model changes the rounding; the number of replicas does not.
     identity = [work.restored.digest, work.data.identity, work.top, mesh.sizes[1:]]
     identity += [column.array.shape for column in work.empty_columns if column.array.ndim > 1]
-    if work.field:  # earlier versions stored other sums
+    if work.field:  # the parts hold sums of this kind
         identity.append(work.field.pooled)
     path = Path(os.path.expanduser(output))
     file_format = None

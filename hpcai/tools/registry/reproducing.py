@@ -128,7 +128,7 @@ def _options(
     if recorded is None:
         raise UsageError(
             f"{version} does not say with which options it was trained: it was derived from "
-            "another model, or by an older hpcai"
+            "another model, or its checkpoint does not record them"
         )
     if recorded.get("private"):
         raise UsageError(

@@ -2,12 +2,7 @@
 
 from __future__ import annotations
 
-import functools
-import inspect
 import re
-import warnings
-from collections.abc import Callable
-from typing import ParamSpec, TypeVar
 
 from hpcai.checkpoint import format
 from hpcai.checkpoint.format import CheckpointReader
@@ -24,33 +19,8 @@ HEAD = re.compile(r"([0-9]{1,12}):([0-9a-f]{64})")
 """Matches NUMBER:HASH of a history entry."""
 
 
-_Arguments = ParamSpec("_Arguments")
-_Result = TypeVar("_Result")
-
-
-def _warn_of_empty_key(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
-    """Warn if a caller passes key="", as from a variable that is not set.
-
-    It is the released default, so it cannot be refused.
-    """
-    signature = inspect.signature(function)
-
-    @functools.wraps(function)
-    def wrapper(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> _Result:
-        if signature.bind(*args, **kwargs).arguments.get("key") == "":
-            warnings.warn(
-                "key: expected a file, got '', so no signature is checked; pass None if you mean "
-                "that",
-                stacklevel=2,
-            )
-        return function(*args, **kwargs)
-
-    return wrapper
-
-
-@_warn_of_empty_key
 def verified(
-    registry: Registry, wanted: str, key: str | None = "", comm: Communicator | None = None
+    registry: Registry, wanted: str, key: str | None = None, comm: Communicator | None = None
 ) -> tuple[Version, CheckpointReader]:
     """Check all bytes of a version, and return the version and its checkpoint.
 
@@ -59,14 +29,16 @@ def verified(
     Args:
         registry: the registry.
         wanted: NAME/NUMBER, NAME@STAGE, or NAME for the newest version.
-        key: a file with the public key that must have signed the version. Without it, or with None,
+        key: a file with the public key that must have signed the version. Without it,
             the files are only compared with the registry's history, which anyone with write access
-            could have changed. Passing "" does the same, with a warning.
+            could have changed.
         comm: the ranks that divide the work. Collective. None: this process does all the work.
     Raises: UsageError if there is no such version or key; CheckpointError if a byte, a file or the
         signature has changed. All ranks raise the same error.
     Cost: each rank reads and hashes 1/size of the bytes.
     """
+    if key == "":  # as from a variable that is not set
+        raise UsageError("key: expected a file, got ''; pass None to check no signature")
     comm = comm or threads.alone()
     version, version_pieces = comm.on_root(lambda: _trusted_pieces(registry, wanted, key))
     store, name = registry.files(version)

@@ -14,11 +14,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.common.option_migration import migrated_options
 from hpcai.errors import DataError
 from hpcai.monitor.event import is_training
 from hpcai.monitor.journal import FORMAT
 from hpcai.tools.report.curve import Curve
-from hpcai.train.options.options import RENAMED
 
 METRICS = "metrics.jsonl"
 EVENTS = "events.jsonl"
@@ -73,9 +73,7 @@ class RunRecord(NamedTuple):
         """The options of the run's last start."""
         starts = self.of("begin")
         options = dict(starts[-1]["options"] if starts else self.summary.get("options", {}))
-        if not is_training(options):
-            return options
-        return {RENAMED.get(name, name): value for name, value in options.items()}
+        return migrated_options(options) if is_training(options) else options
 
     @property
     def is_training(self) -> bool:

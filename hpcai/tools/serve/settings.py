@@ -79,19 +79,16 @@ class Settings:
         256,
         "maximum number of open completions and predictions; more get status 429",
         integer(1, 1_000_000),
-        old_flags=["--most-requests"],
     )
     max_body_mib: int = option(
         32,
         "maximum size of a request's body in MiB; a larger one gets status 413",
         integer(1, 4096),
-        old_flags=["--most-mib"],
     )
     max_response_mib: int = option(
         128,
         "maximum size of a response's arrays in MiB; a request for more gets status 413",
         integer(1, 1 << 20),
-        old_flags=["--most-answer-mib"],
     )
     answer_s: float = option(
         300.0, "seconds that a response may take; then it ends with status 504", _seconds

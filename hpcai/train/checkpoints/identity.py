@@ -15,7 +15,6 @@ from hpcai.data.encoding.spec import DataSpec
 from hpcai.data.fingerprint import describe_change as changed_data
 from hpcai.errors import CheckpointError
 from hpcai.nn.table import MODELS
-from hpcai.train.options.options import RENAMED
 from hpcai.train.replica import Replica
 from hpcai.train.settings import TrainingSettings
 from hpcai.train.state import arrays
@@ -28,7 +27,7 @@ IDENTITY = (
     "activation",
     "batch",
     "optimizer",
-    "reduction",
+    "loss_reduction",
     "seed",
     "dtype",
     "validation",
@@ -57,6 +56,7 @@ def of(settings: TrainingSettings, replica: Replica) -> dict[str, Any]:
     values = {
         name: list(value) if isinstance(value, tuple) else value for name, value in values.items()
     }
+    values["reduction"] = values.pop("loss_reduction")  # its key in a manifest
     if settings.own_model:  # its function may have moved to another module
         values["model"] = replica.full_model.name
     # These are optional: a checkpoint states them only if they are used.
@@ -146,7 +146,7 @@ def _as_option(name: str, value: Any) -> str:
     """Return an option as it is written on the command line."""
     if value is None or (name == "lora_targets" and not value):
         return f"no --{name.replace('_', '-')}"
-    flag = RENAMED.get(name, name).replace("_", "-")
+    flag = "loss-reduction" if name == "reduction" else name.replace("_", "-")
     text = ",".join(map(str, value)) if isinstance(value, list) else value
     return short_repr(f"--{flag} {text}").strip("'")
 

@@ -412,8 +412,8 @@ def _settings(options: Options) -> dict[str, Any]:
 def fine_tunes(options: Options) -> bool:
     """Return whether a run gets the defaults for fine-tuning a language model.
 
-    A full run on a text from one of hpcai's checkpoints does not get them, so that it keeps the
-    results of released versions.
+    A full run on a text from one of hpcai's checkpoints does not get them: it is taken to
+    continue the pretraining.
     """
     if not options.weights or form_of(options.data) != "text" or is_own(options.data):
         return False

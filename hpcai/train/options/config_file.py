@@ -8,13 +8,11 @@ from __future__ import annotations
 import os
 import re
 import stat
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
 import yaml
 
-from hpcai.common import log
 from hpcai.errors import CheckpointError, UsageError
 
 MAX_BYTES = 1 << 16
@@ -55,95 +53,56 @@ def read(path: str) -> dict[str, Any]:
     return _plain_value(path, root)
 
 
-def with_variables(path: str, where: str, is_in_use: Callable[[str], bool]) -> str:
+def with_variables(path: str, where: str) -> str:
     """Return a path with $NAME and ${NAME} replaced by their values, as a shell would.
 
-    Version 0.6 took such a path literally. If only the literal one is in use, it stays as it is,
-    since a stored run would otherwise start again from step 0 in another directory.
+    where: the option and its file, for messages.
 
-    Args:
-        where: the option and its file, for messages.
-        is_in_use: whether a path has what the option is for. It may raise OSError.
-    Raises: UsageError if a variable is not set, or is empty, or it is unknown which path is in use.
+    Raises: UsageError if a variable is not set or is empty, or if the path exists as it is written.
     """
     if "$" not in path:
         return path
     names = [match[1] or match[2] for match in _VARIABLE.finditer(path)]
-    problem = ""
+    if names and _exists(path, where):
+        # A run that is stored there would start again from step 0, in another directory.
+        raise UsageError(
+            f"{where}: ${names[0]} stands for a variable, but {_place(path)} also exists with that "
+            "very name. Move or rename it while no job runs, or give it by a flag, in single quotes"
+        )
     if "${" in _VARIABLE.sub("", path):
-        problem = f"expected a variable as $NAME or ${{NAME}}, got {path}"
-    elif name := next((name for name in names if not os.environ.get(name)), ""):
-        state = "is empty" if name in os.environ else "is not set"
-        problem = f"${name} {state}; export {name}, or write the path in full"
+        raise UsageError(f"{where}: expected a variable as $NAME or ${{NAME}}, got {path}")
+    for name in names:
+        if not os.environ.get(name):
+            state = "is empty" if name in os.environ else "is not set"
+            raise UsageError(f"{where}: ${name} {state}; export {name}, or write the path in full")
+    return _VARIABLE.sub(lambda match: os.environ[match[1] or match[2]], path)
+
+
+def _exists(path: str, where: str) -> bool:
+    """Return whether a local file or directory exists, or a URL has checkpoints.
+
+    Raises: UsageError if the URL cannot be listed.
+    """
+    is_url = re.match(r"(?!file:)\w+://[^/$]*/", path)  # no host or bucket has a $ in its name
+    if not is_url:
+        return os.path.exists(_place(path))
+    from hpcai.checkpoint import storage
+
     try:
-        if problem:
-            is_name_with_dollar = not _place(path).startswith("$") and exists(path)
-            if is_name_with_dollar or is_in_use(path):
-                return path
-            raise UsageError(f"{where}: {problem}")
-        expanded = _VARIABLE.sub(lambda match: os.environ[match[1] or match[2]], path)
-        if expanded == path:
-            return path
-        is_literal_in_use = is_in_use(path)
-        if is_literal_in_use and not is_in_use(expanded):
-            log.warn(
-                f"{where} is taken literally, as in version 0.6, since the files are in {path}. "
-                f"To use {expanded}, move them there while no job runs."
-            )
-            return path
+        return bool(storage.open_store(path).names())
+    except PermissionError:  # sites let users write only below their own names
+        return False
     except (OSError, CheckpointError) as error:
         raise UsageError(
             f"{where}: cannot tell whether a run is stored in the literal {path}: {error}. Start "
             "again, or write the path in full"
         ) from None
-    if is_literal_in_use or exists(path):
-        log.warn(
-            f"{where} now means {expanded}, but a path named {_place(path)} exists too, as version "
-            "0.6 made it. If you need its files, give it by a flag, in single quotes."
-        )
-    return expanded
-
-
-def usage_test(option: str, has_checkpoint_dir: bool) -> Callable[[str], bool]:
-    """Return the `is_in_use` of `with_variables` for an option."""
-    if option == "run_dir" and has_checkpoint_dir:
-        return lambda path: exists(f"{path}/events.jsonl") or exists(f"{path}/metrics.jsonl")
-    if option in ("run_dir", "checkpoint_dir"):
-        return _has_checkpoints  # not `exists`: a failed start or `hpcai submit` makes the folder
-    if option in ("resume", "weights", "teacher"):
-        return lambda path: exists(path) or _has_checkpoints(path)
-    return exists
-
-
-def exists(path: str) -> bool:
-    """Return whether the local file or directory that an option's value names exists."""
-    return os.path.exists(_place(path))
 
 
 def _place(value: str) -> str:
     """Return the path in KIND:PATH or file.py:function, with ~ expanded."""
     path = re.sub(r"^[a-z-]+:(?!//)|^file://|(?<=\.py):[\w.]+$", "", value)
     return os.path.expanduser(path)
-
-
-def _has_checkpoints(path: str) -> bool:
-    """Return whether a directory or URL has checkpoints, of a run or of the runs of a sweep.
-
-    Raises: OSError, CheckpointError.
-    """
-    from hpcai.checkpoint import storage
-
-    if re.match(r"\w+://[^/]*\$", path):  # no host or bucket has such a name
-        return False
-    folders = [path.rstrip("/")]
-    try:
-        if (local := storage.local(path)) is not None and local.is_dir():
-            # This includes previous-N, so a run that starts afresh does not change its directory.
-            folders += [entry.path for entry in os.scandir(local) if entry.is_dir()]
-        places = (place for folder in folders for place in (f"{folder}/checkpoints", folder))
-        return any(storage.open_store(place).names() for place in places)
-    except PermissionError:  # sites let users write only below their own names
-        return False
 
 
 def _read_text(path: str) -> str:

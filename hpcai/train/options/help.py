@@ -13,7 +13,7 @@ from hpcai.common.options import declaration_of, flag
 from hpcai.nn.table import MODELS
 from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.train.options import readers
-from hpcai.train.options.options import GROUPS, RENAMED, Options, hint_for
+from hpcai.train.options.options import GROUPS, Options, hint_for
 
 T = TypeVar("T")
 
@@ -130,10 +130,6 @@ class Flags(Parser[Options]):
         for field in dataclasses.fields(Options):
             group = groups[str(declaration_of(field).group)]
             _add_option(group, field, readers_by_name[field.name], with_help)
-        for old in RENAMED:
-            self.add_argument(
-                flag(old), dest=old, default=argparse.SUPPRESS, help=argparse.SUPPRESS
-            )
 
     def suggest_option(self, argument: str) -> str:
         """Return the end of an error message that says what an unknown option may mean."""

@@ -9,13 +9,14 @@ from __future__ import annotations
 import dataclasses
 import functools
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal, Self
+from typing import Any, Literal, Self
 
 from hpcai import reduce
 from hpcai.comm import ALGORITHM_NAMES
 from hpcai.common import environment
 from hpcai.common.choices import choices_with_option, defaults
-from hpcai.common.options import option
+from hpcai.common.option_migration import RENAMED
+from hpcai.common.options import flag, option
 from hpcai.data.augment import AUGMENTATIONS
 from hpcai.data.options import SMALL_TABLE_ROWS
 from hpcai.data.sources import SOURCES, kinds, names_with_form, names_with_option
@@ -72,36 +73,13 @@ GROUPS = {
 }
 """The groups of --help-all, with a description of each."""
 
-RENAMED = {
-    "run": "run_dir",
-    "checkpoints": "checkpoint_dir",
-    "keep": "keep_checkpoints",
-    "clip": "clip_norm",
-    "schedule": "lr_schedule",
-    "warmup": "lr_warmup_steps",
-    "decay_steps": "lr_decay_steps",
-    "metrics": "metrics_file",
-    "trace": "trace_file",
-    "label": "label_column",
-    "ignore": "ignore_columns",
-    "categorical": "categorical_columns",
-    "chunks": "pipeline_chunks",
-    "pipeline": "pipeline_schedule",
-    "spares": "spare_ranks",
-    "sample": "sample_bytes",
-    "grain": "fixed_micro_batch",
-    "reduction": "loss_reduction",
-    "algorithm": "allreduce_algorithm",
-    "compress_warmup": "compress_warmup_steps",
-}
-"""The present name for each old name of an option. Old names work, and print a notice."""
-
-_OF_OTHER_TRAINERS = {
+_HINTS = {
     **dict.fromkeys(
         ("gpus", "gpu", "num_gpus", "devices"),
         "to train on GPUs, pass --device cuda, and launch one rank for each GPU",
     ),
     "learning_rate": "is --lr meant?",
+    **{name: f"is {flag(option)} meant?" for name, option in RENAMED.items()},
     **{axis: f"is --mesh {axis}=N meant?" for axis in ("dp", "tp", "pp")},
     **dict.fromkeys(("tensor_parallel", "tensor_parallel_size"), "is --mesh tp=N meant?"),
     **dict.fromkeys(("pipeline_parallel", "pipeline_parallel_size"), "is --mesh pp=N meant?"),
@@ -111,8 +89,8 @@ _OF_OTHER_TRAINERS = {
 
 
 def hint_for(name: str) -> str:
-    """Return the end of an error message about another trainer's option; else ""."""
-    return f" ({_OF_OTHER_TRAINERS[name]})" if name in _OF_OTHER_TRAINERS else ""
+    """Return the end of an error message about an unknown option; else ""."""
+    return f" ({_HINTS[name]})" if name in _HINTS else ""
 
 
 OWN_LR = 1e-3
@@ -997,11 +975,3 @@ class Options:
     def replace(self, **values: Any) -> Self:
         """Return a copy with these values, unchecked."""
         return dataclasses.replace(self, **values)
-
-    if not TYPE_CHECKING:  # type checkers would accept any name
-
-        def __getattr__(self, name: str) -> Any:
-            """Return the option that has this old name."""
-            if name in RENAMED:
-                return getattr(self, RENAMED[name])
-            raise AttributeError(f"there is no option {name!r}")

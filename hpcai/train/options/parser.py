@@ -13,19 +13,20 @@ import functools
 import json
 import os
 import typing
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Literal
 
 import numpy as np
 
-from hpcai.common import environment, log
+from hpcai.common import environment
 from hpcai.common.arguments import usage_error
+from hpcai.common.option_migration import RENAMED
 from hpcai.common.options import declaration_of, flag
 from hpcai.common.text import did_you_mean, short_repr
 from hpcai.data import sources
 from hpcai.errors import UsageError
 from hpcai.train.options import defaults, readers
-from hpcai.train.options.options import RENAMED, Options, hint_for
+from hpcai.train.options.options import Options, hint_for
 from hpcai.train.options.readers import Reader
 
 PATH_READERS = (readers.path, readers.textfile, readers.resume_source)
@@ -74,12 +75,17 @@ def _variables() -> dict[str, str]:
     """Return the values of HPCAI_ variables by option name, and of HPCAI_CONFIG.
 
     HPCAI_DATA is left out if it is a folder.
+
+    Raises: UsageError.
     """
     names = ["config", *(field.name for field in dataclasses.fields(Options))]
     names_data_set = sources.read_environment()[0]
     if not names_data_set:
         names.remove("data")
-    names += [name for name in RENAMED if name.upper() not in environment.VARIABLES]
+    for name, option in RENAMED.items():
+        # A mere notice of an unknown variable would let the run train without the option.
+        if variable(name) in os.environ and name.upper() not in environment.VARIABLES:
+            raise _refusal(f"${variable(name)} is not an option (is ${variable(option)} meant?)")
     return {name: os.environ[variable(name)] for name in names if variable(name) in os.environ}
 
 
@@ -99,7 +105,6 @@ def collect(
     flags = vars(Flags(readers_of(kind), only_prints(arguments)).parse_args(list(arguments)))
     print_only = flags.pop("print_config")
     files = flags.pop("config")
-    flags = _by_new_names(flags, flag)
     if empty := [name for name, value in variables.items() if not value]:
         raise UsageError(f"${variable(empty[0])} is empty; give it a value or unset it")
     paths = [_path(flag("config"), path) for path in files or []]
@@ -109,33 +114,11 @@ def collect(
     for path in paths:
         values |= _from_file(kind, path, overridden={*flags, *variables})
     variables = {name: value for name, value in variables.items() if name != "config"}
-    for name, value in _by_new_names(variables, lambda name: f"${variable(name)}").items():
+    for name, value in variables.items():
         values[name] = _read(kind, name, value, f"${variable(name)}")
     for name, value in flags.items():
         values[name] = _read(kind, name, value, flag(name))
     return values, print_only
-
-
-def _by_new_names(values: Mapping[str, Any], as_written: Callable[[str], str]) -> dict[str, Any]:
-    """Return the values with old names of options replaced, and report each on stderr.
-
-    as_written: turns an option's name into the form in which the user wrote it, for messages.
-    """
-    renamed = dict(values)
-    for old in [name for name in values if name in RENAMED]:
-        new = RENAMED[old]
-        if new in renamed:
-            raise _refusal(
-                f"{as_written(old)} is the earlier name of {as_written(new)}; give one of them, "
-                "not both"
-            )
-        log.notice(
-            f"{as_written(old)} is called {as_written(new)} now. The old name still works; use the "
-            "new one to silence this notice.",
-            "hpcai.train",
-        )
-        renamed[new] = renamed.pop(old)
-    return renamed
 
 
 @functools.cache
@@ -185,7 +168,7 @@ def _from_file(kind: type, path: str, overridden: Collection[str]) -> dict[str, 
     from hpcai.train.options import config_file
 
     values = {key.replace("-", "_"): value for key, value in config_file.read(path).items()}
-    for name, value in _by_new_names(values, lambda name: f"{name} in {path}").items():
+    for name, value in values.items():
         if name == "config":
             raise UsageError(
                 f"--config {path} names another file of options; give each file with its own "
@@ -196,9 +179,7 @@ def _from_file(kind: type, path: str, overridden: Collection[str]) -> dict[str, 
             raise _refusal(f"--config {path} has {short_repr(name)}, which is not an option{hint}")
         is_path = readers_of(kind)[name] in PATH_READERS or name in MAY_HOLD_PATHS
         if is_path and isinstance(value, str) and name not in overridden:
-            has_checkpoint_dir = "checkpoint_dir" in overridden or values.get("checkpoint_dir")
-            is_in_use = config_file.usage_test(name, bool(has_checkpoint_dir))
-            value = config_file.with_variables(value, f"{name} in {path}", is_in_use)
+            value = config_file.with_variables(value, f"{name} in {path}")
         if value is not None:
             options[name] = _read(kind, name, value, f"{name} in {path}")
     return options
@@ -212,7 +193,7 @@ def from_python(kind: type, values: Mapping[str, Any]) -> dict[str, Any]:
     Raises: UsageError, one line.
     """
     options = {}
-    for name, value in _by_new_names(values, str).items():
+    for name, value in values.items():
         if name not in readers_of(kind):
             hint = hint_for(name) or did_you_mean(name, readers_of(kind))
             raise _refusal(f"there is no option {short_repr(name)}{hint}")

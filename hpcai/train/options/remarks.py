@@ -19,6 +19,7 @@ from hpcai.common.choices import (
     choices_with_option,
     unmet_requirements,
 )
+from hpcai.common.option_migration import migrated_options
 from hpcai.common.options import flag
 from hpcai.common.text import counted
 from hpcai.data.sources import form_of, names_with_option
@@ -33,7 +34,7 @@ from hpcai.train.options.compatibility import (
     strategy_of,
     value_text,
 )
-from hpcai.train.options.options import RENAMED, Options
+from hpcai.train.options.options import Options
 
 
 def _strategy_taking(option: str) -> Requirements:
@@ -374,7 +375,7 @@ def changed(before: Any, options: Options) -> str:
     if not isinstance(before, Mapping):
         return ""
     now = recorded(options)
-    before = _BEFORE_OPTIONS | {RENAMED.get(name, name): value for name, value in before.items()}
+    before = _BEFORE_OPTIONS | migrated_options(before)
     decays = options.lr_schedule in _DECAYING
     names = (*AFFECT_RESULTS, *AFFECT_COSINE) if decays else AFFECT_RESULTS
     changes = [

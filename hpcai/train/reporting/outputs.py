@@ -128,8 +128,3 @@ def write_tokenizer(contents: Mapping[str, bytes], folders: Sequence[Path]) -> N
             temporary = target.with_name(f".{target.name}.writing")
             temporary.write_bytes(content)
             temporary.replace(target)
-
-
-def copy_tokenizer(path: Path | None, folders: Sequence[Path]) -> None:
-    """Copy a tokenizer.json and the settings beside it, as `write_tokenizer` does."""
-    write_tokenizer(tokenizer_files(path), folders)

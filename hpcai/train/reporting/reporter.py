@@ -345,7 +345,7 @@ class Reporter:
             "step_ms": 1e3 * step_s,
             "comm_ms": 1e3 * comm_s,
             "wall_s": perf_counter() - self.started,
-            "options": summaries.options_by_name(self.settings),
+            "options": self.settings.by_name(),
         }
         summary["energy"] = energy.with_rates(
             self.rank_stats.energy,

@@ -18,9 +18,7 @@ from hpcai.nn.metrics import MAX_SHOWN, format_amount, format_regression, format
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import find_state, get_state
 from hpcai.strategies.wrappers import redundant
-from hpcai.train.options.options import RENAMED
 from hpcai.train.replica import Replica
-from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup import memory_account
 
 if TYPE_CHECKING:
@@ -37,12 +35,6 @@ COPYING_KINDS = ("allgather", "alltoall", "broadcast")
 
 Row = tuple[str, str]
 """A row of the final table: its name, and its text."""
-
-
-def options_by_name(settings: TrainingSettings) -> dict[str, Any]:
-    """Return the options by name, and also by their old names, which programs may still read."""
-    by_name = settings.by_name()
-    return by_name | {old_name: by_name[name] for old_name, name in RENAMED.items()}
 
 
 def table(summary: dict[str, Any], written: list[Path], target: str = "") -> str:

@@ -80,10 +80,6 @@ def test_calls_agree_with_those_on_contiguous_numpy_arrays(
                 continue
             if not has_out and checks.chunk_problem(name, x):
                 x = x.flatten()  # as the error advises
-            if form == "column" and type(x) is np.ndarray and name == "allreduce" and not has_out:
-                with pytest.raises(ValueError, match="contiguous vector"):
-                    call(comm, x)
-                continue
             try:
                 if has_out:
                     expected = call(comm, plain(x), out=plain(out))

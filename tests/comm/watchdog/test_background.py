@@ -270,14 +270,6 @@ def test_a_thread_ends_with_its_background():
     assert not thread.is_alive()
 
 
-def test_the_earlier_name_of_symmetric_arrays_warns():
-    def program(comm):
-        with pytest.warns(DeprecationWarning, match="comm.symmetric_empty"):
-            return comm.empty(3).shape
-
-    assert threads.run(1, program) == [(3,)]
-
-
 @pytest.mark.parametrize("interruption", [KeyboardInterrupt, TimeoutError])
 def test_an_interruption_of_a_wait_is_raised_although_the_call_has_ended(interruption):
     class Interrupted(Deferred):

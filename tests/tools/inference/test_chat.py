@@ -109,14 +109,25 @@ def test_the_command_keeps_the_conversation(run, capsys, monkeypatch):
     os.close(write)
     with open(read) as lines:
         monkeypatch.setattr(sys, "stdin", lines)
-        generate.main([run, "--chat", "--system", "be", "--most", "5", "--temperature", "1"])
+        generate.main([run, "--chat", "--system", "be", "--max-tokens", "5", "--temperature", "1"])
     first = "".join(hpcai.complete(run, "s:be\nu:one\na:", max_tokens=5, temperature=1))
     second = "".join(
         hpcai.complete(run, f"s:be\nu:one\na:{first}\nu:zwö\na:", max_tokens=5, temperature=1)
     )
     assert capsys.readouterr().out == f"{first}\n{second}\n"
     generate.main(
-        [run, "--chat", "--system", "be", "--most", "5", "--temperature", "1", "--prompt", "one"]
+        [
+            run,
+            "--chat",
+            "--system",
+            "be",
+            "--max-tokens",
+            "5",
+            "--temperature",
+            "1",
+            "--prompt",
+            "one",
+        ]
     )
     assert capsys.readouterr().out == f"{first}\n"
     with pytest.raises(UsageError, match="--system needs --chat"):

@@ -80,7 +80,7 @@ def test_invalid_requests_are_refused_before_the_first_piece(run, tmp_path):
 
 def test_the_command_writes_the_text(run, capsys, monkeypatch):
     monkeypatch.setattr(generate, "run_command", lambda program, work: work())
-    generate.main([run, "--prompt", "Zürich", "--most", "6"])
+    generate.main([run, "--prompt", "Zürich", "--max-tokens", "6"])
     assert capsys.readouterr().out == " liegt\n"
     for wrong, words in {
         (run,): "required: --prompt",

@@ -55,9 +55,8 @@ def test_an_empty_identity_before_the_command_is_refused():
 
 def test_functions_do_not_pass_over_an_empty_key_or_head(tmp_path):
     changes.register(registry := Registry(tmp_path / "models"), "ash", checkpoint(tmp_path / "run"))
-    with pytest.warns(UserWarning, match="key: .* no signature is checked"):
-        assert str(verifying.verified(registry, "ash", "")[0]) == "ash/1"
-    # warnings are errors here
+    with pytest.raises(UsageError, match="key: expected a file, got ''"):
+        verifying.verified(registry, "ash", "")
     assert verifying.verified(registry, "ash")[0] == verifying.verified(registry, "ash", None)[0]
     with pytest.raises(UsageError, match="NUMBER:HASH.*got ''"):
         verifying.verify(registry, "")

@@ -106,7 +106,18 @@ def test_the_seed_decides_and_a_text_ends_before_the_first_stop(ready, capsys, m
     monkeypatch.setattr(generate, "run_command", lambda program, work: work())
     more = ["--top-k", "4", "--top-p", "0.9", "--stop", later, "--stop", first]
     generate.main(
-        [ready[0], "--prompt", "ab", "--most", "20", "--temperature", "1.5", "--seed", "7", *more]
+        [
+            ready[0],
+            "--prompt",
+            "ab",
+            "--max-tokens",
+            "20",
+            "--temperature",
+            "1.5",
+            "--seed",
+            "7",
+            *more,
+        ]
     )
     expected = written(
         ready, max_tokens=20, temperature=1.5, seed=7, top_k=4, top_p=0.9, stop=[first, later]
@@ -117,7 +128,7 @@ def test_the_seed_decides_and_a_text_ends_before_the_first_stop(ready, capsys, m
 def test_the_command_writes_the_likeliest_text_unless_asked_otherwise(ready, capsys, monkeypatch):
     monkeypatch.setattr(generate, "run_command", lambda program, work: work())
     for seed in "1", "2":
-        generate.main([ready[0], "--prompt", "ab", "--most", "20", "--seed", seed])
+        generate.main([ready[0], "--prompt", "ab", "--max-tokens", "20", "--seed", seed])
         assert capsys.readouterr().out == f"{written(ready, max_tokens=20)}\n"
 
 

@@ -25,7 +25,7 @@ def server(request, tmp_path_factory):
     with serving(
         checkpoint.parent,
         2 if request.param == "rows" else 1,
-        "--most-answer-mib",
+        "--max-response-mib",
         1,
         checkpoint=checkpoint,
     ) as running:

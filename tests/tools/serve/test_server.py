@@ -36,7 +36,7 @@ CLIENTS = int(os.environ.get("HPCAI_TORTURE", 50))
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
     with serving(
-        tmp_path_factory.mktemp("server"), 2, "--mesh", "tp=2", "--stall-s", 3, "--most-mib", 1
+        tmp_path_factory.mktemp("server"), 2, "--mesh", "tp=2", "--stall-s", 3, "--max-body-mib", 1
     ) as running:
         yield running
         ask_to_end(running)
@@ -190,7 +190,9 @@ def test_a_path_names_its_methods(server):
 def test_health_is_answered_while_a_long_request_is_read(server):
     """Also one with as many mistakes as it has elements."""
     responses = []
-    body = json.dumps({"model": "standin", "prompt": [0.5] * 200_000}).encode()  # below --most-mib
+    body = json.dumps(
+        {"model": "standin", "prompt": [0.5] * 200_000}
+    ).encode()  # below --max-body-mib
     long = threading.Thread(
         target=lambda: responses.append(server.ask("POST", "/v1/completions", body)[0])
     )
@@ -331,7 +333,7 @@ def test_a_frozen_rank_makes_it_unready_and_not_dead(server):
 
 
 def test_overload_is_refused_at_once_and_slow_requests_time_out(tmp_path):
-    with serving(tmp_path, 1, "--most-requests", 2, "--answer-s", 4) as server:
+    with serving(tmp_path, 1, "--max-requests", 2, "--answer-s", 4) as server:
         assert server.complete("a", n=3)[0] == 400  # which never fit
         responses = []
         clients = [

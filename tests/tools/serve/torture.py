@@ -102,7 +102,7 @@ def overload(folder, minutes, most=32, times=3):
     refused = []
     memory = []
     end = time.monotonic() + 60 * minutes
-    with serving(folder, 2, "--mesh", "tp=2", "--most-requests", most) as server:
+    with serving(folder, 2, "--mesh", "tp=2", "--max-requests", most) as server:
 
         def client():
             while time.monotonic() < end:

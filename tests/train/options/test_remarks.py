@@ -13,7 +13,6 @@ from hpcai.parallel.mesh import Sizes
 from hpcai.train.checkpoints import identity
 from hpcai.train.loop import fit
 from hpcai.train.options import parser, remarks
-from hpcai.train.options.options import RENAMED
 from hpcai.train.planning.files import read_options
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -64,7 +63,7 @@ def remarks_of_run(capsys, tmp_path, *flags):
 def test_every_option_is_classified_by_whether_it_may_change_on_resume():
     names = {field.name for field in dataclasses.fields(parser.Options)}
     fixed = {
-        *[RENAMED.get(name, name) for name in identity.IDENTITY],
+        *identity.IDENTITY,
         *(name for names in identity.IDENTITY_OF.values() for name in names),
     } | words(DATA, "augment lora_rank lora_alpha lora_targets")
     fixed.add("private")  # its budget may change, and the run prints the new noise

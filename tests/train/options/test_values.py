@@ -15,10 +15,12 @@ import typing
 
 import pytest
 
+from hpcai.common.option_migration import RENAMED
+from hpcai.common.options import flag
 from hpcai.errors import UsageError
 from hpcai.train.__main__ import main
 from hpcai.train.options import config_file, own_name, parser, readers
-from hpcai.train.options.options import GROUPS, RENAMED, Options
+from hpcai.train.options.options import GROUPS, Options
 from tests.support.train.valid_configs import VALID
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -402,54 +404,28 @@ def test_misspelt_keys_and_variables_get_suggestions(tmp_path, monkeypatch):
     )
 
 
-@pytest.mark.parametrize("old", RENAMED)
-def test_an_earlier_name_works_and_prints_the_new_name(old, capsys, tmp_path, monkeypatch):
-    new = RENAMED[old]
-    flag = "--" + old.replace("_", "-")
-    value = {
-        "spares": "0",
-        "chunks": "1",
-        "schedule": "cosine",
-        "pipeline": "gpipe",
-        "reduction": "sum",
-        "algorithm": "ring",
-    }
-    value = value.get(
-        old, "" if old in ("label", "ignore", "categorical", "sample", "trace") else "7"
-    )
-    if not value:
-        pytest.skip("needs other options beside it")
-    expected = getattr(parser.parse([f"--{new.replace('_', '-')}={value}"]), new)
-    assert capsys.readouterr().err == ""
-    assert getattr(parser.parse([f"{flag}={value}"]), new) == expected
-    assert capsys.readouterr().err == (
-        f"hpcai.train: {flag} is called --{new.replace('_', '-')} now. The old name still works; "
-        "use the new one to silence this notice.\n"
-    )
-    (tmp_path / "options.yaml").write_text(f"{old}: {value}\n")
-    assert getattr(parser.parse(["--config", str(tmp_path / "options.yaml")]), new) == expected
-    assert getattr(parser.from_values({old: value}), new) == expected
-    assert len(re.findall(rf"hpcai.train: {old} .*is called {new}", capsys.readouterr().err)) == 2
-    if old != "algorithm":  # a variable of its own, which communicators read
-        monkeypatch.setenv(f"HPCAI_{old.upper()}", value)
-        assert getattr(parser.parse([]), new) == expected
-        assert f"$HPCAI_{old.upper()} is called $HPCAI_{new.upper()} now" in capsys.readouterr().err
+@pytest.mark.parametrize(("stored", "option"), RENAMED.items())
+def test_a_stored_name_is_refused_with_the_name_of_its_option(
+    stored, option, tmp_path, monkeypatch
+):
+    hint = f"(is {flag(option)} meant?)"
+    assert hint in refused([f"{flag(stored)}=7"])
+    (tmp_path / "options.yaml").write_text(f"{stored}: 7\n")
+    assert hint in refused(["--config", str(tmp_path / "options.yaml")])
+    with pytest.raises(UsageError, match=re.escape(hint)):
+        parser.from_values({stored: 7})
+    if stored != "algorithm":  # a variable of its own, which communicators read
+        monkeypatch.setenv(f"HPCAI_{stored.upper()}", "7")
+        assert f"(is $HPCAI_{option.upper()} meant?)" in refused([])
 
 
-def test_an_earlier_name_and_the_new_one_are_refused_together():
-    assert "--clip is the earlier name of --clip-norm; give one of them, not both" in refused(
-        ["--clip", "1", "--clip-norm", "2"]
-    )
-
-
-def test_help_has_its_options_in_groups_and_no_earlier_names(capsys):
+def test_help_has_its_options_in_groups(capsys):
     with pytest.raises(SystemExit):
         parser.parse(["--help-all"])
     out = capsys.readouterr().out
     places = [out.index(f"\n{name}:") for name in GROUPS]
     assert places == sorted(places)
     assert "--clip-norm" in out
-    assert not any(f"  --{old.replace('_', '-')} " in out for old in RENAMED)
 
 
 NO_PATHS = {

@@ -209,16 +209,6 @@ def test_ranks_that_wait_alike_cost_nothing_and_the_lowest_is_named():
     assert (tied["late_rank"], tied["cost_s"], tied["share"]) == (1, 1.5, 0.15)
 
 
-@pytest.mark.parametrize(
-    "share, shown", [(0.0, False), (0.049, False), (0.05, True), (0.051, True), (1.0, True)]
-)
-def test_a_cost_is_shown_from_a_twentieth_of_the_time_on(share, shown):
-    rows = stragglers.row(
-        {"waiting": {"waited_s": [1.0, 0.0], "late_rank": 1, "cost_s": 1.0, "share": share}}
-    )
-    assert bool(rows) == shown
-
-
 def test_one_rank_waits_for_nobody(tmp_path):
     chosen = parser.parse(["--run-dir", str(tmp_path), "--steps", "3", "--hidden", "16"])
     run_summary = threads.run(1, lambda comm: fit(chosen, comm))[0]
@@ -226,12 +216,16 @@ def test_one_rank_waits_for_nobody(tmp_path):
     assert "waiting" not in summary.table(run_summary, [])
 
 
-def test_little_waiting_is_not_shown():
-    assert stragglers.row({"waiting": stragglers.find_straggler([0.5, 0.4], 100.0)}) == []
+def test_only_significant_waiting_is_shown():
+    def row(waited_s, spent_s, is_significant=True):
+        found = stragglers.find_straggler(waited_s, spent_s)
+        return stragglers.row({"waiting": found | {"host": "ash", "significant": is_significant}})
+
+    assert row([0.5, 0.4], 100.0, is_significant=False) == []
     assert stragglers.row({}) == []
-    assert stragglers.row({"waiting": stragglers.find_straggler([30.0, 0.4], 100.0)}) == [
-        ("waiting", "ranks waited 29.6 s (30% of the steps' time) for rank 1")
+    assert row([30.0, 0.4], 100.0) == [
+        ("waiting", "ranks waited 29.6 s (30% of the steps' time) for rank 1 on ash")
     ]
-    assert stragglers.row({"waiting": stragglers.find_straggler([0.008, 0.0], 0.1)}) == [
-        ("waiting", "ranks waited 8 ms (8% of the steps' time) for rank 1")
+    assert row([0.008, 0.0], 0.1) == [
+        ("waiting", "ranks waited 8 ms (8% of the steps' time) for rank 1 on ash")
     ]
