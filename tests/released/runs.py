@@ -103,6 +103,10 @@ def data(folder: Path) -> None:
 def write(commit: str, name: str, into: Path) -> float:
     """Write a run's folder, and return the test loss that the same run has LATER."""
     ranks, options = RUNS[commit][name]
+    if commit == "ebc59ed":  # which spelled them so
+        options = options.replace("--label-column", "--label").replace(
+            "--ignore-columns", "--ignore"
+        )
     with tempfile.TemporaryDirectory() as scratch:
         data(Path(scratch))
 

@@ -104,7 +104,7 @@ def mutated_submission(rng):
     argv += (
         ["--launcher", rng.choice(("auto", "srun-pmi2", "mpirun"))] if rng.random() < 0.3 else []
     )
-    argv += [f"--sweep=label={_handed(rng)};{_handed(rng)}"] if rng.random() < 0.2 else []
+    argv += [f"--sweep=label-column={_handed(rng)};{_handed(rng)}"] if rng.random() < 0.2 else []
     training = [f"{name}={_handed(rng)}" for name in TRAINING if rng.random() < 0.15]
     training += (
         ["--compress=int8", f"--compress-layers={_handed(rng).replace('=', '')}=none"]

@@ -156,21 +156,12 @@ def test_each_run_of_a_sweep_is_checked_with_its_own_options(capsys, tmp_path):
         assert "smaller than the number of ranks" in err
 
 
-@pytest.mark.promise
-def test_a_sweep_finds_the_folders_that_an_earlier_version_named(tmp_path):
-    (tmp_path / "clip=0.5,lr=0.1,schedule=cosine").mkdir()
-    for flags in (
-        ["clip=0.5,1", "lr=0.1", "schedule=cosine"],
-        ["clip-norm=0.5,1", "lr=0.1", "lr-schedule=cosine"],
-    ):
-        tasks = sweep.runs(
-            ["--run-dir", str(tmp_path), "--checkpoint-dir", "s3://bucket/all"], flags
-        )
-        names = ["clip=0.5,lr=0.1,schedule=cosine", "clip-norm=1,lr=0.1,lr-schedule=cosine"]
-        assert [Path(task.run_dir).name for _, task in tasks] == names
-        assert [task.checkpoint_dir for _, task in tasks] == [
-            f"s3://bucket/all/{name}" for name in names
-        ]
+def test_each_task_of_a_sweep_has_a_folder_for_its_run_and_its_checkpoints(tmp_path):
+    arguments = ["--run-dir", str(tmp_path), "--checkpoint-dir", "s3://bucket/all"]
+    tasks = [task for _, task in sweep.runs(arguments, ["clip_norm=0.5,1", "lr=0.1"])]
+    names = ["clip-norm=0.5,lr=0.1", "clip-norm=1,lr=0.1"]
+    assert [Path(task.run_dir).name for task in tasks] == names
+    assert [task.checkpoint_dir for task in tasks] == [f"s3://bucket/all/{name}" for name in names]
 
 
 def absent_text(folder):
@@ -261,7 +252,7 @@ BAD = {
     "sweep of nothing": (["--sweep", "lr"], [], "--sweep: expected OPTION=VALUE"),
     "sweep of an unknown option": (["--sweep", "speed=1,2"], [], "cannot vary 'speed'"),
     "sweep of a misspelt option": (["--sweep", "lrr=1,2"], [], "cannot vary 'lrr' (is lr meant?)"),
-    "sweep of folders": (["--sweep", "run=a,b"], [], "cannot vary 'run-dir'"),
+    "sweep of folders": (["--sweep", "run-dir=a,b"], [], "cannot vary 'run-dir'"),
     "sweep twice": (["--sweep", "lr=1,2", "--sweep", "lr=3"], [], "cannot vary 'lr'"),
     "sweep with a wrong value": (["--sweep", "lr=0.1,fast"], [], "--lr: expected a number"),
     "sweep with equal values": (["--sweep", "seed=1,1"], [], "different values"),
@@ -465,7 +456,7 @@ def test_the_step_time_is_that_of_the_run_or_of_a_run_like_it(tmp_path):
     options = parser.parse(["--run-dir", str(tmp_path / "new")])
     assert walltime.measured(options, 2) is None
     measured(tmp_path / "other-model", 5.0, hidden="16")
-    measured(tmp_path / "like", 7.0, seed=3, run="like")
+    measured(tmp_path / "like", 7.0, seed=3)
     assert walltime.measured(options, 2).folder == tmp_path / "like"
     assert walltime.measured(options, 3) is None
     measured(tmp_path / "new", 9.0)

@@ -199,10 +199,6 @@ def test_a_variable_names_the_config_file_unless_a_flag_does(tmp_path, monkeypat
     assert (chosen.lr, chosen.seed) == (0.5, 0)
 
 
-def test_an_option_can_be_read_by_its_earlier_name():
-    assert parser.parse(["--keep-checkpoints", "5"]).keep == 5
-
-
 @pytest.mark.parametrize("written", ["$SCRATCH", "${SCRATCH}"])
 def test_paths_in_a_file_may_have_variables(tmp_path, monkeypatch, written):
     file = tmp_path / "run.yaml"

@@ -16,7 +16,6 @@ import typing
 import pytest
 
 from hpcai.common.option_migration import RENAMED
-from hpcai.common.options import flag
 from hpcai.errors import UsageError
 from hpcai.train.__main__ import main
 from hpcai.train.options import config_file, own_name, parser, readers
@@ -204,7 +203,7 @@ def written(folder, text):
 
 
 def test_flags_win_over_variables_and_those_over_files(tmp_path, monkeypatch):
-    (tmp_path / "first.yaml").write_text("lr: 0.5\nbatch: 7\nkeep: 9\nseed: 1\n")
+    (tmp_path / "first.yaml").write_text("lr: 0.5\nbatch: 7\nkeep_checkpoints: 9\nseed: 1\n")
     (tmp_path / "then.yaml").write_text("seed: 2\n")
     monkeypatch.setenv("HPCAI_BATCH", "8")
     monkeypatch.setenv("HPCAI_KEEP_CHECKPOINTS", "8")
@@ -227,8 +226,8 @@ def test_yaml_types_do_not_change_words_and_numbers(tmp_path):
         "resume: no\n"
         "overlap: no\n"
         "elastic: off\n"
-        "label: no\n"
-        "ignore: [1, on, 2026-01-01]\n"
+        "label_column: no\n"
+        "ignore_columns: [1, on, 2026-01-01]\n"
         "lr: 1e-3\n"
         "signals: none\n"
     )
@@ -337,7 +336,7 @@ def test_a_huge_file_is_not_read(tmp_path):
 def test_a_config_file_may_hold_the_longest_allowed_list(tmp_path):
     assert (
         len(
-            config_file.read(written(tmp_path, f"ignore: {json.dumps(['c'] * 1000)}\n")[1])[
+            config_file.read(written(tmp_path, f"ignore_columns: {json.dumps(['c'] * 1000)}\n")[1])[
                 "ignore"
             ]
         )
@@ -408,8 +407,8 @@ def test_misspelt_keys_and_variables_get_suggestions(tmp_path, monkeypatch):
 def test_a_stored_name_is_refused_with_the_name_of_its_option(
     stored, option, tmp_path, monkeypatch
 ):
-    hint = f"(is {flag(option)} meant?)"
-    assert hint in refused([f"{flag(stored)}=7"])
+    hint = f"(is --{option.replace('_', '-')} meant?)"
+    assert hint in refused(flag(stored, 7))
     (tmp_path / "options.yaml").write_text(f"{stored}: 7\n")
     assert hint in refused(["--config", str(tmp_path / "options.yaml")])
     with pytest.raises(UsageError, match=re.escape(hint)):
