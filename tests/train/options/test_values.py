@@ -337,7 +337,7 @@ def test_a_config_file_may_hold_the_longest_allowed_list(tmp_path):
     assert (
         len(
             config_file.read(written(tmp_path, f"ignore_columns: {json.dumps(['c'] * 1000)}\n")[1])[
-                "ignore"
+                "ignore_columns"
             ]
         )
         == 1000
