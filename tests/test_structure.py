@@ -64,7 +64,7 @@ LIBRARIES = {
     "xlsxwriter": {"tools/predict/tables.py"},
     "fsspec": {"checkpoint/remote.py", "data/loading/storage.py"},
     "s3fs": set(),
-    "tokenizers": {"data/language/text.py"},
+    "tokenizers": {"data/language/text.py", "data/tokenizer/bpe.py"},
     "llguidance": {"tools/inference/grammar.py"},
     "jinja2": {"data/language/chat_sandbox.py"},
     "cryptography": {"tools/registry/signing/keys.py", "comm/launch/identity.py"},

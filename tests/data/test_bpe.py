@@ -1,24 +1,25 @@
-"""The tokenizer's words and merges: against plain references, against Hugging Face's trainer, and
-on any number of ranks.
-"""
+"""The tokenizer's merges: against a plain reference, and on any number of ranks."""
 
 import gzip
 import json
 import random
 import re
+import sys
+import time
 import unicodedata
 from collections import Counter
 from itertools import pairwise
 from pathlib import Path
 
-import numpy as np
 import pytest
 
 import hpcai
 from hpcai.comm import threads
 from hpcai.common.arguments import Parser
-from hpcai.data.tokenizer import bpe, words
+from hpcai.data.tokenizer import bpe, text_files
 from hpcai.errors import DataError, UsageError
+
+tokenizers = pytest.importorskip("tokenizers")
 
 PARTS = [
     *"aaabbst'' \n\t\r019.!é€中文\xa0\x85\u2003\u3000\x1c٣½😀\u0301",
@@ -88,38 +89,17 @@ def plain_merges(text, most, min_frequency):
     return merges
 
 
-def test_words_are_the_matches_of_the_pattern():
-    for seed in range(300):
-        text = random_text(seed, seed % 60)
-        assert words.split(text) == plain_words(text), text
-
-
 @pytest.mark.parametrize("piece_bytes", [1, 7, 1 << 18])
-def test_parts_that_are_cut_at_any_byte_have_each_word_once(piece_bytes, tmp_path, monkeypatch):
-    monkeypatch.setattr(words, "PIECE_BYTES", piece_bytes)
-    texts = [random_text(1, 60), "", random_text(2, 30), random_text(3, 40)]
-    for name, text in zip(("a", "b", "c.gz", "d"), texts, strict=True):
-        (tmp_path / name).write_bytes(
-            gzip.compress(text.encode()) if name == "c.gz" else text.encode()
-        )
-    (tmp_path / ".hidden").write_text("not counted")
-    sizes = words.listing([tmp_path])
-    expected = Counter(word for text in texts for word in plain_words(text))
-    total = sum(size for _, size in sizes)
-    for cut in range(0, total, 1 if piece_bytes > 1 else 9):
-        parts = slice(0, cut), slice(cut, cut + 3), slice(cut + 3, total + 3)
-        assert (
-            Counter(
-                word
-                for part in parts
-                for text in words.texts(sizes, part)
-                for word in words.split(text)
-            )
-            == expected
-        )
+def test_pieces_of_files_cut_no_word(piece_bytes, tmp_path, monkeypatch):
+    monkeypatch.setattr(text_files, "PIECE_BYTES", piece_bytes)
+    text = random_text(1, 600)
+    for name, content in {"a": text.encode(), "b.gz": gzip.compress(text.encode())}.items():
+        (tmp_path / name).write_bytes(content)
+        pieces = text_files.pieces(tmp_path / name)
+        assert [word for piece in pieces for word in plain_words(piece)] == plain_words(text)
 
 
-@pytest.mark.parametrize("ranks, min_frequency", [(1, 1), (2, 2), (3, 1), (4, 3), (7, 1)])
+@pytest.mark.parametrize("ranks, min_frequency", [(1, 1), (2, 2), (3, 3)])
 def test_merges_equal_those_of_counting_anew(ranks, min_frequency, tmp_path):
     for length in (1, 5, 1500):
         (tmp_path / "a.txt").write_text(text := random_text(ranks, length), newline="")
@@ -144,53 +124,34 @@ def test_mpi_ranks_learn_the_same_merges(comm, tmp_path):
     )
 
 
-@pytest.mark.parametrize(
-    "ranks, size, min_frequency, special",
-    [(1, 512, 1, []), (3, 4096, 2, ["<s>", "</s>"]), (4, 32768, 1, [])],
-)
-def test_vocabulary_merges_and_tokens_equal_those_of_hugging_face(
-    ranks, size, min_frequency, special, tmp_path
-):
-    tokenizers = pytest.importorskip("tokenizers")
-    (tmp_path / "a.txt").write_text(text := random_text(size, 100_000) + "<s>a</s>" * 9, newline="")
-    paths = [
-        str(path) for path in (tmp_path / "a.txt", *Path(hpcai.__file__).parent.glob("comm/*.py"))
-    ]
-    options = [
-        f"--vocab-size={size}",
-        f"--min-frequency={min_frequency}",
-        *(f"--special-token={token}" for token in special),
-    ]
-    model = train(ranks, tmp_path / "t.json", *paths, *options)
-    theirs = tokenizers.ByteLevelBPETokenizer()
-    theirs.train(paths, size, min_frequency, show_progress=False, special_tokens=special)
-    expected = json.loads(theirs.to_str())["model"]
-    assert (model["merges"], model["vocab"]) == (expected["merges"], expected["vocab"])
-    ours = tokenizers.Tokenizer.from_file(str(tmp_path / "t.json"))
-    sample = text[-3000:] + "unseen: \0ж"
-    assert ours.encode(sample).ids == theirs.encode(sample).ids
-    assert ours.decode(ours.encode(sample).ids, skip_special_tokens=False) == sample
+def test_special_tokens_come_first_and_any_text_is_decoded_as_it_was(tmp_path):
+    (tmp_path / "a.txt").write_text(text := random_text(0, 1000) + "<s>a</s>", newline="")
+    options = ["--vocab-size=300", "--special-token=<s>", "--special-token=</s>"]
+    model = train(2, tmp_path / "t.json", tmp_path / "a.txt", *options)
+    assert [*model["vocab"]][:258] == ["<s>", "</s>", *bpe.ALPHABET]
+    assert model["merges"] == plain_merges(text, 42, 1)
+    tokenizer = tokenizers.Tokenizer.from_file(str(tmp_path / "t.json"))
+    sample = text + "unseen: \0ж"
+    assert tokenizer.decode(tokenizer.encode(sample).ids, skip_special_tokens=False) == sample
 
 
-def test_every_assigned_character_is_of_the_kind_that_hugging_face_knows():
-    tokenizers = pytest.importorskip("tokenizers")
-    characters = [
-        chr(point)
-        for point in range(1, 0x20000)
-        if unicodedata.category(chr(point)) not in ("Cn", "Cs") and point != 10
-    ]
-    kinds = words._kinds(np.array([*map(ord, characters)])).tolist()
-    splitter = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
-    for kind, example in {
-        words._LETTER: "a",
-        words._NUMBER: "0",
-        words._SPACE: "\t",
-        words._OTHER: "!",
-    }.items():
-        text = example + "".join(
-            character for character, own in zip(characters, kinds, strict=True) if own == kind
-        )
-        assert len(splitter.pre_tokenize_str(text)) == 1, example
+def test_long_merges_are_no_stall(tmp_path, monkeypatch):
+    learn = tokenizers.ByteLevelBPETokenizer.train_from_iterator
+
+    def learn_slowly(*arguments, **options):
+        learn(*arguments, **options)
+        time.sleep(3)
+
+    monkeypatch.setattr(tokenizers.ByteLevelBPETokenizer, "train_from_iterator", learn_slowly)
+    monkeypatch.setenv("HPCAI_TIMEOUT_S", "1")
+    (tmp_path / "a.txt").write_text("aa")
+    assert train(2, tmp_path / "t.json", tmp_path / "a.txt")["merges"] == [["a", "a"]]
+
+
+def test_a_missing_package_is_named_before_any_file_is_read(tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "tokenizers", None)
+    with pytest.raises(UsageError, match="pip install 'tokenizers<1'"):
+        train(2, tmp_path / "t.json", tmp_path / "absent.txt")
 
 
 @pytest.mark.parametrize(
@@ -202,7 +163,7 @@ def test_every_assigned_character_is_of_the_kind_that_hugging_face_knows():
         ("text".encode("utf-16"), [], DataError, "got UTF-16"),
         (gzip.compress(b"some words" * 99, mtime=0)[:-9], [], DataError, "damaged or truncated"),
         (b"a" * 3000, [], DataError, "a line break or a blank"),
-        (" ".join(map(str, range(999))).encode(), [], DataError, "bytes of distinct words"),
+        (b"ab\n" * 4001, [], DataError, "no pair of bytes more than 4,000 times"),
         (b"a", ["absent.txt"], DataError, "cannot be opened"),
         (b"a", ["--output=a.txt"], UsageError, "not among the texts"),
         (b"a", ["--output=."], UsageError, "a folder"),
@@ -216,9 +177,9 @@ def test_bad_input_is_an_error_on_all_ranks_and_writes_nothing(
     content, options, error, message, tmp_path, monkeypatch
 ):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(words, "PIECE_BYTES", 100)
-    monkeypatch.setattr(words, "LONGEST_BYTES", 1000)
-    monkeypatch.setattr(bpe, "MAX_WORD_BYTES", 4000)
+    monkeypatch.setattr(text_files, "PIECE_BYTES", 100)
+    monkeypatch.setattr(text_files, "LONGEST_BYTES", 1000)
+    monkeypatch.setattr(bpe, "MAX_PAIR_COUNT", 4000)
     Path("a.txt").write_bytes(content)
 
     def program(comm):
@@ -230,7 +191,6 @@ def test_bad_input_is_an_error_on_all_ranks_and_writes_nothing(
 
 
 def test_a_language_model_trains_and_writes_with_the_file(tmp_path):
-    pytest.importorskip("tokenizers")
     (tmp_path / "a.txt").write_text("to be, or not to be: that is the question. " * 300)
     train(2, tmp_path / "t.json", tmp_path / "a.txt", "--vocab-size=300")
     shape = {"layers": 1, "width": 32, "heads": 2, "context": 16, "batch": 8}
@@ -244,5 +204,6 @@ def test_a_language_model_trains_and_writes_with_the_file(tmp_path):
 def test_a_folder_means_the_files_below_it_but_not_those_behind_a_link_to_a_folder(tmp_path):
     (tmp_path / "deep").mkdir()
     (tmp_path / "deep/a.txt").write_text("abc")
+    (tmp_path / ".hidden").write_text("abc")
     (tmp_path / "deep/loop").symlink_to(tmp_path)
-    assert words.listing([str(tmp_path)]) == [(tmp_path / "deep/a.txt", 3)]
+    assert text_files.listing([str(tmp_path)]) == [(tmp_path / "deep/a.txt", 3)]

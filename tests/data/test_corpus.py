@@ -4,7 +4,6 @@ import gzip
 import io
 import json
 import tarfile
-from collections import Counter
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -15,11 +14,10 @@ from hpcai.comm.work_group import WorkGroup
 from hpcai.common import log
 from hpcai.data.__main__ import main
 from hpcai.data.language import text
-from hpcai.data.tokenizer import bpe, corpus, words
+from hpcai.data.tokenizer import corpus
 from hpcai.errors import UsageError
 
 TEXTS = ['слово "в" кавычках  ', "'s two\nlines ", "", "it'", "s 12", "34"] * 5
-WORDS = Counter(word for cell in TEXTS for word in words.split(cell))
 ROWS = [{"id": number, "body": cell} for number, cell in enumerate([*TEXTS, None])]
 LINES = "".join(json.dumps(row) + "\n" for row in ROWS)
 
@@ -48,27 +46,28 @@ WRITERS = {
 }
 
 
-def counted(*places, column=None):
-    texts = corpus.listing([str(place) for place in places], column, places[0].with_name("absent"))
-    return threads.run(2, lambda comm: bpe.count_words(WorkGroup(comm), texts)[0])[0]
+def texts_of(*places, column=None):
+    listed = corpus.listing([str(place) for place in places], column, places[0].with_name("absent"))
+    texts, _ = threads.run(2, lambda comm: corpus.open_texts(listed, WorkGroup(comm)))[0]
+    return [cell for cells in texts for cell in cells.split("\0") if cell]
 
 
 @pytest.mark.parametrize("name", WRITERS)
-def test_the_words_of_a_data_set_are_those_of_its_texts(name, tmp_path):
+def test_each_text_of_a_data_set_is_read_once(name, tmp_path):
     WRITERS[name](tmp_path / name)
     (tmp_path / "README.md").write_text("about " * 1000)
     for place in (tmp_path, tmp_path / name, tmp_path / "a.*"):
-        assert counted(place) == WORDS
+        assert texts_of(place) == [cell for cell in TEXTS if cell]
 
 
 def test_one_of_several_columns_is_named_and_text_files_count_too(tmp_path):
     (tmp_path / "a.jsonl").write_text('{"url": "x", "body": "one two"}\n')
     (tmp_path / "b.txt").write_text("one")
     with pytest.raises(UsageError, match=r"one column of text, got .*url.*--columns"):
-        counted(tmp_path / "a.jsonl")
-    assert counted(tmp_path / "a.jsonl", tmp_path / "b.txt", column="body") == {"one": 2, " two": 1}
+        texts_of(tmp_path / "a.jsonl")
+    assert texts_of(tmp_path / "a.jsonl", tmp_path / "b.txt", column="body") == ["one two", "one"]
     with pytest.raises(UsageError, match="got text files"):
-        counted(tmp_path / "b.txt", column="body")
+        texts_of(tmp_path / "b.txt", column="body")
 
 
 @pytest.mark.parametrize(
@@ -84,13 +83,14 @@ def test_json_that_is_read_as_text_is_named(contents, tmp_path, monkeypatch):
     monkeypatch.setattr(log, "warn", lines.append)
     for name, content in contents.items():
         (tmp_path / name).write_text(content)
-    assert counted(tmp_path)["body"] == len(ROWS)
+    assert "".join(texts_of(tmp_path)).count("body") == len(ROWS)
     path = tmp_path / min(contents)
     assert f"{path} holds JSON" in lines[0]
     assert f"{path} holds JSON" in text.load(path, 8).warnings[0]
 
 
 def test_the_command_learns_one_tokenizer_from_json_lines_and_from_their_texts(tmp_path):
+    pytest.importorskip("tokenizers")
     texts = [f"простая проверка слов {number}\n" for number in range(50)]
     (tmp_path / "a.txt").write_text("".join(texts), encoding="utf-8")
     (tmp_path / "a.jsonl").write_text("".join(json.dumps({"text": cell}) + "\n" for cell in texts))

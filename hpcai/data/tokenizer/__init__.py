@@ -1,1 +1,1 @@
-"""Trains a byte-level BPE tokenizer over ranks."""
+"""Trains a byte-level BPE tokenizer, and reads the files of a tokenizer."""

@@ -1,51 +1,38 @@
 """Trains a byte-level BPE tokenizer on text files or a text column, and writes a tokenizer.json.
 
-Each rank counts the words of its part of the text. Rank 0 learns the merges from the sum of the
-counts. Vocabulary and merges equal those of Hugging Face's BpeTrainer with the ByteLevel
-pre-tokenizer, on any number of ranks.
+The package tokenizers does the training, on the threads of rank 0.
 """
 
 from __future__ import annotations
 
-import json
-import pickle
+import contextlib
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
-from itertools import islice
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from hpcai.comm import Communicator, WorkGroup
+from hpcai.comm import Communicator, WorkGroup, threads
+from hpcai.common import progress
 from hpcai.common.arguments import integer, local_path, require_file
 from hpcai.common.files import atomic_write
-from hpcai.common.memory import available
 from hpcai.common.options import option, positional
-from hpcai.common.text import counted, short_repr
-from hpcai.common.xp import Array
+from hpcai.common.text import counted, format_bytes, short_repr
 from hpcai.data.language.text import FILE
-from hpcai.data.tokenizer import corpus, words
+from hpcai.data.tokenizer import corpus
 from hpcai.errors import DataError, UsageError
 
 MAX_VOCABULARY = 1 << 24
 
-MAX_WORD_BYTES = 1 << 29
-"""The limit of the distinct words' bytes.
+MAX_PAIR_COUNT = 2**31 - 1
+"""tokenizers counts pairs in 32 bits, and silently learns wrong merges when a count overflows."""
 
-merges.py enters a byte into up to three lists, whose indices have 32 bits.
-"""
-
-COUNTING_COST = 24
-"""The bytes of memory that each rank needs per byte of distinct words."""
-
-MERGING_COST = 100
-"""The same for rank 0 during the merges."""
-
-COUNTING = "counting the words"
+_LINE = re.compile(r"[^\n\0]*\n|[^\n\0]+")
+"""A line with its line break, as tokenizers reads files. A null character also ends a line."""
 
 _PRINTABLE = [*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)]
 ALPHABET_BYTES = _PRINTABLE + sorted({*range(256)} - {*_PRINTABLE})
@@ -88,30 +75,24 @@ def run(arguments: TokenizerOptions, comm: Communicator) -> None:
     Raises: UsageError, DataError, OSError, on all ranks.
     """
     output = Path(arguments.output)
-    special = arguments.special_token
-    _check_special_tokens(special, arguments.vocab_size)
+    _check_special_tokens(arguments.special_token, arguments.vocab_size)
     ranks = WorkGroup(comm)
-    texts = ranks.on_root(lambda: _checked_listing(arguments, output), "listing the files")
-    counts, file_count = count_words(ranks, texts)
-    total_words = counts.total()
-    distinct = len(counts)
+    listed = ranks.on_root(lambda: _checked_listing(arguments, output), "listing the files")
+    texts, file_count = corpus.open_texts(listed, ranks)
 
-    def learn_and_write() -> None:
-        """Learn the merges, write the tokenizer.json, and print a summary."""
-        merges = _learn(counts, arguments.vocab_size - 256 - len(special), arguments.min_frequency)
+    def train_and_write() -> None:
+        """Train the tokenizer, write the tokenizer.json, and print a summary."""
+        # `slow` runs it on a thread, since tokenizers would hold back Ctrl-C until it is done.
+        tokenizer = threads.alone().on_root(lambda: _train(texts, arguments), slow=True)
         output.parent.mkdir(parents=True, exist_ok=True)
         with atomic_write(output) as temporary:
-            text = json.dumps(_tokenizer_json(merges, special), ensure_ascii=False)
-            temporary.write_text(text, encoding="utf-8")
-        size = len(special) + 256 + len(merges)
-        print(
-            f"{output}: {size:,} tokens from {counted(total_words, 'word')} "
-            f"({distinct:,} distinct) in {counted(file_count, 'file')}"
-        )
+            temporary.write_text(tokenizer.to_str(), encoding="utf-8")
+        size = tokenizer.get_vocab_size()
+        print(f"{output}: {size:,} tokens from {counted(file_count, 'file')}")
         if size < arguments.vocab_size:
             print(f"the text has too few frequent pairs for --vocab-size {arguments.vocab_size}")
 
-    ranks.on_root(learn_and_write, "learning the merges")
+    ranks.on_root(train_and_write, "training the tokenizer")
 
 
 def _check_special_tokens(special: Sequence[str], vocab_size: int) -> None:
@@ -137,127 +118,59 @@ def _check_special_tokens(special: Sequence[str], vocab_size: int) -> None:
 
 
 def _checked_listing(arguments: TokenizerOptions, output: Path) -> corpus.Corpus:
-    """Check that the output can be written, and return the corpus. Raises: UsageError."""
+    """Check that tokenizers is installed and the output can be written, and return the corpus.
+
+    Raises: UsageError.
+    """
+    if find_spec("tokenizers") is None:
+        raise UsageError(
+            "training a tokenizer needs the package tokenizers: pip install 'tokenizers<1'"
+        )
     require_file(output)
     if output.exists() and not output.is_file():
         raise UsageError(f"--output: expected a regular file, got {output}")
     return corpus.listing(arguments.texts, arguments.columns, output)
 
 
-def count_words(ranks: WorkGroup, texts: corpus.Corpus) -> tuple[Counter[str], int]:
-    """Count the words of a corpus. Collective.
+def _train(texts: Iterable[str], arguments: TokenizerOptions) -> Any:
+    """Return the trained tokenizer. Raises: DataError."""
+    from tokenizers import ByteLevelBPETokenizer
 
-    Returns: the counts on rank 0 (empty on the other ranks), and the number of files.
-    Raises: DataError on all ranks, also if the distinct words do not fit into memory.
-    """
-    comm = ranks.comm
-    cost_per_byte = max(MERGING_COST, COUNTING_COST * comm.split_by_node().size)
-    limit = min(MAX_WORD_BYTES, available() // cost_per_byte)
-    counts = Counter[str]()
-    measured_words = 0  # the words whose bytes are in `nbytes`
-    nbytes = 0
+    tokenizer = ByteLevelBPETokenizer()
+    with contextlib.ExitStack() as merging:
 
-    def check_size() -> None:
-        """Add the bytes of the new words to `nbytes`. Raises: DataError beyond the limit."""
-        nonlocal measured_words, nbytes
-        new_words = islice(reversed(counts), len(counts) - measured_words)
-        nbytes += sum(len(word.encode()) + 1 for word in new_words)
-        measured_words = len(counts)
-        if nbytes > limit:
+        def lines() -> Iterator[list[str]]:
+            try:
+                for text in _checked(texts):
+                    yield _LINE.findall(text)
+            finally:
+                # The merges begin here. Unlike reading they show no progress, yet are no stall.
+                merging.enter_context(progress.waiting_for("the merges"))
+
+        tokenizer.train_from_iterator(
+            lines(),
+            vocab_size=arguments.vocab_size,
+            min_frequency=arguments.min_frequency,
+            special_tokens=list(arguments.special_token),
+            show_progress=False,
+        )
+    return tokenizer
+
+
+def _checked(texts: Iterable[str]) -> Iterator[str]:
+    """Yield the texts. Raises: DataError if all are empty, or a pair exceeds MAX_PAIR_COUNT."""
+    # No pair of tokens is more frequent than the pair of bytes at which the two tokens meet.
+    pair_counts = np.zeros((256, 256), np.int64)
+    total_bytes = 0
+    for text in texts:
+        raw = np.frombuffer(text.encode(), np.uint8)
+        np.add.at(pair_counts, (raw[:-1], raw[1:]), 1)
+        total_bytes += len(raw)
+        if pair_counts.max() > MAX_PAIR_COUNT:
             raise DataError(
-                f"expected at most {limit:,} bytes of distinct words, got more; train on a part "
-                "of the text"
+                f"expected no pair of bytes more than {MAX_PAIR_COUNT:,} times, got one within "
+                f"{format_bytes(total_bytes)} of text; train on a smaller part of the text"
             )
-
-    def count(cells: list[str]) -> None:
-        for text in words.joined(cells):
-            counts.update(words.split(text))
-            del counts[""]
-            check_size()
-
-    def count_text_files() -> None:
-        total_bytes = sum(size for _, size in texts.text_files)
-        for text in words.texts(texts.text_files, comm.chunk(total_bytes)):
-            count([text])
-
-    def add(messages: dict[int, Any]) -> None:
-        """Add the words and counts that other ranks have sent, and free their messages."""
-        while messages:
-            text, numbers = pickle.loads(messages.popitem()[1])
-            received_words = text.tobytes().decode().split("\0")[:-1]
-            counts.update(dict(zip(received_words, numbers.tolist(), strict=True)))
-            check_size()
-
-    file_count = len(texts.text_files)
-    if texts.sources:
-        file_count += corpus.read_sources(texts, ranks, count)
-    ranks.on_all(count_text_files, COUNTING)
-    # Reduce the counts to rank 0 along a binomial tree.
-    for level in range((comm.size - 1).bit_length()):
-        distance = 1 << level
-        sent = {}
-        if comm.rank % (2 * distance) == distance:
-            sent[comm.rank - distance] = pickle.dumps(_as_arrays(counts), protocol=5)
-            counts.clear()
-        ranks.on_all(partial(add, ranks.alltoall(sent)), COUNTING)
-    return counts, file_count
-
-
-def _as_arrays(counts: Counter[str]) -> tuple[Array, Array]:
-    """Return the words' bytes, with a null byte after each word, and the words' counts."""
-    text = np.frombuffer("\0".join([*counts, ""]).encode(), np.uint8)
-    return text, np.fromiter(counts.values(), np.int64, len(counts))
-
-
-def _learn(counts: Counter[str], max_merges: int, min_frequency: int) -> list[list[int]]:
-    """Return the merges, and empty `counts`. Raises: DataError if there is no word."""
-    if not counts:
+        yield text
+    if not total_bytes:
         raise DataError("expected text, got only empty files or folders")
-    from hpcai.data.tokenizer import merges  # only rank 0 needs Numba
-
-    text, numbers = _as_arrays(counts)
-    counts.clear()
-    tokens = np.argsort(ALPHABET_BYTES).astype(np.int32)  # the token of each byte
-    tokens[0] = merges.NONE  # a null byte ends each word
-    chunks = merges.learn(tokens[text], numbers, max_merges, min_frequency)
-    return [pair for chunk in chunks for pair in chunk.tolist()]
-
-
-def _tokenizer_json(merges: Sequence[Sequence[int]], special: Sequence[str]) -> dict[str, Any]:
-    """Return the content of the tokenizer.json.
-
-    Special tokens come first, then the bytes, then the merged tokens.
-    """
-    tokens = list(ALPHABET)
-    for left, right in merges:
-        tokens.append(tokens[left] + tokens[right])
-    byte_level = {
-        "type": "ByteLevel",
-        "add_prefix_space": False,
-        "trim_offsets": False,
-        "use_regex": True,
-    }
-    flags = {
-        "single_word": False,
-        "lstrip": False,
-        "rstrip": False,
-        "normalized": False,
-        "special": True,
-    }
-    return {
-        "version": "1.0",
-        "truncation": None,
-        "padding": None,
-        "added_tokens": [
-            {"id": number, "content": token, **flags} for number, token in enumerate(special)
-        ],
-        "normalizer": None,
-        "pre_tokenizer": byte_level,
-        "post_processor": byte_level,
-        "decoder": byte_level,
-        "model": {
-            "type": "BPE",
-            "vocab": {token: number for number, token in enumerate([*special, *tokens])},
-            "merges": [[tokens[left], tokens[right]] for left, right in merges],
-        },
-    }

@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
+import contextlib
 import glob
+import itertools
 import operator
 import os
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from hpcai.comm import WorkGroup
 from hpcai.common import log
 from hpcai.common.text import name_list
 from hpcai.data import safe_files
 from hpcai.data.language import text
-from hpcai.data.tokenizer import words
+from hpcai.data.tokenizer import text_files
 from hpcai.errors import UsageError
+
+if TYPE_CHECKING:
+    from hpcai.data.loading.columns import FileColumn
+    from hpcai.data.loading.index import SourceIndex
 
 BINARY_SUFFIXES = {
     ".parquet",
@@ -56,7 +62,7 @@ def listing(places: Sequence[str], column: str | None, output: Path) -> Corpus:
     for place in places:
         is_url_or_pattern = "://" in place or "{" in place or glob.has_magic(place)
         is_path = os.path.exists(place) or not is_url_or_pattern
-        sizes = words.listing([place]) if is_path else []
+        sizes = text_files.listing([place]) if is_path else []
         if output.exists() and any(output.samefile(path) for path, _ in sizes):
             raise UsageError(
                 f"--output: expected a file that is not among the texts, got {output}; give "
@@ -120,15 +126,15 @@ def _head(path: Path) -> bytes:
         return content.read(text.HEAD_BYTES)
 
 
-def read_sources(corpus: Corpus, ranks: WorkGroup, use: Callable[[list[str]], None]) -> int:
-    """Call `use` with this rank's texts of the sources, some at a time. Collective.
+def open_texts(corpus: Corpus, ranks: WorkGroup) -> tuple[Iterator[str], int]:
+    """Return all texts, which are read when a rank iterates, and the number of files. Collective.
 
-    Returns: the number of files in the sources.
+    Raises: UsageError, DataError.
     """
-    # here, since text files need none of these modules
-    from hpcai.data.loading.columns import from_stored
-    from hpcai.data.loading.loader import loader
-    from hpcai.data.loading.survey import survey
+    texts = (piece for path, _ in corpus.text_files for piece in text_files.pieces(path))
+    if not corpus.sources:
+        return texts, len(corpus.text_files)
+    from hpcai.data.loading.loader import loader  # here, since text files do not need it
 
     with warnings.catch_warnings():
         # they are printed below, as a command's warnings
@@ -147,10 +153,21 @@ def read_sources(corpus: Corpus, ranks: WorkGroup, use: Callable[[list[str]], No
         raise UsageError(
             f"{index.name}: expected one column of text, got {names}; name it with --columns"
         )
+    file_count = len(index.shards) + len(corpus.text_files)
+    return itertools.chain(_cells(index, columns[0]), texts), file_count
 
-    def use_rows(rows: Any, *_: Any) -> bool:
-        use([cell for cell in from_stored(columns[0], rows[columns[0].name]) if cell])
-        return True
 
-    survey(index, ranks, use_rows, operator.or_, empty=False)
-    return len(index.shards)
+def _cells(index: SourceIndex, column: FileColumn) -> Iterator[str]:
+    """Yield the texts of a source's column, many at a time with null characters between them."""
+    from hpcai.data.loading.columns import from_stored
+    from hpcai.data.loading.order import unshuffled
+    from hpcai.data.loading.reading import ReadAhead, num_rows
+    from hpcai.data.loading.survey import AHEAD_BYTES
+
+    blocks = unshuffled(len(index.sizes))
+    with contextlib.closing(ReadAhead(index, [blocks], 0, 1, AHEAD_BYTES)) as reader:
+        for _ in reader.next_window().tasks_of(0):
+            for rows, _ in reader.pieces():
+                if num_rows(rows):
+                    cells = from_stored(column, rows[column.name])
+                    yield "\0".join(cell for cell in cells if cell)
