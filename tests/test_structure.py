@@ -88,6 +88,7 @@ LIBRARIES = {
     "matplotlib": {
         "bench/plot.py",
         "tools/predict/confusion.py",
+        "tools/report/chart.py",
         "train/reporting/curve.py",
         "train/reporting/field_plot.py",
         "train/reporting/trace.py",

@@ -4,7 +4,8 @@ hpcai report runs/digits-mlp              # writes runs/digits-mlp/report.html
 hpcai report runs/a runs/b --text         # prints a table
 hpcai report runs/sweep                   # all runs of a sweep, the best one first
 
-The page needs no other file and no network. A run may still be going on.
+The page is drawn with matplotlib, and needs no other file and no network.
+A run may still be going on.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from importlib.util import find_spec
 from pathlib import Path
 
 from hpcai.common import files
@@ -43,6 +45,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command, and return the exit code."""
     try:
         args = Parser("hpcai.report", __doc__, ReportOptions).parse(arguments)
+        if not args.text and find_spec("matplotlib") is None:
+            raise UsageError("the page needs matplotlib: pip install matplotlib, or pass --text")
         runs = [reading.read(folder) for folder in reading.folders(args.run)]
         if args.text:
             _print(_render(text, runs))

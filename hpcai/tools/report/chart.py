@@ -1,26 +1,21 @@
-"""SVG charts of curves over steps.
+"""Charts of curves over steps, which matplotlib draws as SVG.
 
-The page's style sheet sets the colors, so that they suit light and dark themes.
+Captions and legends are HTML, so matplotlib gets no text from a run, and cannot take it for a
+formula.
 """
 
 from __future__ import annotations
 
+import io
 import math
-from collections.abc import Callable, Sequence
+import re
+from collections.abc import Sequence
 from html import escape
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.tools.report.curve import LARGEST, Bins
-
-# The size of the picture, and the margins around its axes.
-WIDTH = 480
-HEIGHT = 230
-LEFT = 52
-RIGHT = 10
-TOP = 10
-BOTTOM = 24
+from hpcai.tools.report.curve import Bins
 
 POINTS = 400
 """The largest number of points of a curve.
@@ -31,8 +26,37 @@ A longer curve is drawn as the mean and the range of each bin.
 DECADE = 10.0
 """Positive values that differ by at least this factor are drawn on a logarithmic axis."""
 
+LARGEST = 1e150
+"""Values are clipped to this magnitude, so that a diverged run overflows no margin and no tick."""
+
 COLORS = 8
 """This many curves get their own color; further curves are gray."""
+
+PALETTE = {f"c{i}": f"#00000{i + 1}" for i in range(COLORS)} | {
+    "rest": "#0000a0",
+    "line": "#0000b0",
+}
+"""A placeholder for each color variable of page.css, which has a light and a dark theme."""
+
+STYLE = {
+    "figure.figsize": (480 / 72, 230 / 72),
+    "figure.subplot.left": 0.11,
+    "figure.subplot.right": 0.98,
+    "figure.subplot.bottom": 0.1,
+    "figure.subplot.top": 0.96,
+    "axes.grid": True,
+    "axes.grid.axis": "y",
+    "axes.linewidth": 0,
+    "grid.color": PALETTE["line"],
+    "font.size": 11,
+    "xtick.labelcolor": PALETTE["rest"],
+    "ytick.labelcolor": PALETTE["rest"],
+    "xtick.bottom": False,
+    "ytick.left": False,
+    "lines.markersize": 4,
+    "svg.fonttype": "none",  # text stays text
+    "svg.hashsalt": "hpcai",  # equal runs give equal pages
+}
 
 
 class Series(NamedTuple):
@@ -54,14 +78,7 @@ class Series(NamedTuple):
         """Return the lowest and the highest value at each point."""
         if self.low is None or self.high is None:
             return self.y, self.y
-        return self.low.clip(-LARGEST, LARGEST), self.high.clip(-LARGEST, LARGEST)
-
-
-class Axis(NamedTuple):
-    """position: maps values to the picture's coordinates. ticks: the labeled values."""
-
-    position: Callable[[np.ndarray], np.ndarray]
-    ticks: Sequence[float]
+        return self.low, self.high
 
 
 def chart(
@@ -88,13 +105,11 @@ def chart(
     if not keep_colors:
         curves = list(shown.values())
         shown = dict(enumerate(curves))
-    x, y = _axes(list(shown.values()), from_zero, ceiling)
-    drawn = "".join(_draw(curve, x, y, _color(i)) for i, curve in shown.items())
     caption = f"{escape(title)}<small>{escape(unit)}</small>"
     legend = _legend(shown) if len(curves) > 1 else ""
-    attributes = f'viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{escape(title)}"'
-    svg = f"<svg {attributes}>{_grid(x, y)}{drawn}</svg>"
-    return f"<figure><figcaption>{caption}</figcaption>{svg}{legend}</figure>"
+    svg = _svg(shown, from_zero, ceiling)
+    picture = f'<div role="img" aria-label="{escape(title)}">{svg}</div>'
+    return f"<figure><figcaption>{caption}</figcaption>{picture}{legend}</figure>"
 
 
 def _color(index: int) -> str:
@@ -113,67 +128,65 @@ def _legend(curves: dict[int, Series]) -> str:
     return f'<div class="legend">{"".join(entries)}</div>'
 
 
-def _axes(curves: Sequence[Series], from_zero: bool, ceiling: float) -> tuple[Axis, Axis]:
-    """Return the x and the y axis that hold all finite points."""
-    last_step = max(float(curve.x.max()) for curve in curves)
-    values = np.concatenate(
-        [bound[np.isfinite(bound)] for curve in curves for bound in curve.bounds()]
-    )
-    low = float(values.min())
-    high = float(values.max())
-    if max(-low, high) < 1 / LARGEST:
-        low = high = 0.0
-    elif math.isclose(low, high):  # a constant with errors of rounding
-        low = high
-    logarithmic = not from_zero and low > 0 and high / low >= DECADE
-    if from_zero:
-        low = min(0.0, low)
-    if not logarithmic:
-        margin = 0.04 * (high - low) or abs(high) / 10 or 1.0
-        if low < 0 or not from_zero:
-            low -= margin
-        high = min(high + margin, ceiling) if high <= ceiling else high + margin
-    # At least 6 steps, so that no tick falls between two steps.
-    x = _axis(0.0, max(last_step, 6.0), LEFT, WIDTH - RIGHT, logarithmic=False)
-    y = _axis(low, high, HEIGHT - BOTTOM, TOP, logarithmic)
-    return x, y
+def _svg(curves: dict[int, Series], from_zero: bool, ceiling: float) -> str:
+    """Return the <svg> element of curves, given by the indices of their colors."""
+    from matplotlib import style
+    from matplotlib.figure import Figure
+
+    file = io.StringIO()
+    with style.context(["default", STYLE]):  # "default" sets the user's matplotlibrc aside
+        figure = Figure()
+        axes = figure.add_subplot()
+        for i, curve in curves.items():
+            _draw(axes, curve, PALETTE[_color(i)])
+        _scale(axes, from_zero, ceiling)
+        no_metadata = dict.fromkeys(["Creator", "Date", "Format", "Type"])
+        figure.savefig(file, format="svg", transparent=True, metadata=no_metadata)
+    svg = file.getvalue()
+    svg = svg[svg.index("<svg") :]
+    svg = re.sub(r' xmlns\S*="[^"]*"', "", svg)  # HTML needs no namespaces
+    svg = re.sub(r"(\.\d)\d+ ", r"\1 ", svg)  # one decimal in coordinates halves the page's size
+    for name, placeholder in PALETTE.items():
+        svg = svg.replace(placeholder, f"var(--{name})")
+    return svg
 
 
-def _axis(low: float, high: float, begin: float, end: float, logarithmic: bool) -> Axis:
-    """Return the axis that maps values from low to high onto coordinates from begin to end."""
-    scale = np.log10 if logarithmic else np.asarray
-    origin = float(scale(low))
-    extent = float(scale(high)) - origin
-    ticks = decades(low, high) if logarithmic else round_numbers(low, high)
-    return Axis(lambda values: begin + (scale(values) - origin) / extent * (end - begin), ticks)
+def _draw(axes: Any, curve: Series, color: str) -> None:
+    """Draw a curve: a band for the range of its bins, its line, and its points."""
+    steps, mean, _, _ = downsample(curve.x, _clipped(curve.y))
+    lows, highs = curve.bounds()
+    _, _, low, _ = downsample(curve.x, _clipped(lows))
+    _, _, _, high = downsample(curve.x, _clipped(highs))
+    if (low < high).any():
+        axes.fill_between(steps, low, high, color=color, alpha=0.16, linewidth=0)
+    marker = "o" if curve.marked and len(curve.x) <= POINTS / 4 else ""
+    axes.plot(steps, mean, color=color, marker=marker, clip_on=False)
 
 
-def round_numbers(low: float, high: float, max_count: int = 6) -> list[float]:
-    """Return up to `max_count` evenly spaced round numbers within the bounds.
-
-    >>> round_numbers(0, 97), round_numbers(0.31, 0.39)
-    ([0.0, 20.0, 40.0, 60.0, 80.0], [0.32, 0.34, 0.36, 0.38])
-    """
-    ideal = (high - low) / max_count
-    power = 10.0 ** math.floor(math.log10(ideal))
-    spacing = next(power * factor for factor in (1, 2, 5, 10) if power * factor >= ideal)
-    multiples = range(math.ceil(low / spacing), math.floor(high / spacing) + 1)
-    return [float(f"{i * spacing:.12g}") for i in multiples]
+def _clipped(values: np.ndarray) -> np.ndarray:
+    """Return the values within LARGEST, and NaN for those that are not finite."""
+    return np.where(np.isfinite(values), values.clip(-LARGEST, LARGEST), np.nan)
 
 
-def decades(low: float, high: float) -> list[float]:
-    """Return the ticks of a logarithmic axis: powers of ten, times 2 and 5 too if they are few.
+def _scale(axes: Any, from_zero: bool, ceiling: float) -> None:
+    """Choose the limits, ticks and labels of both axes for what has been drawn."""
+    from matplotlib import ticker
 
-    >>> decades(0.02, 3)
-    [0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0]
-    """
-    powers = range(math.floor(math.log10(low)), math.ceil(math.log10(high)) + 1)
-    factors = (1, 2, 5) if len(powers) <= 4 else (1,)
-    stride = 1 if len(powers) <= 12 else 4 * math.ceil(len(powers) / 48)
-    ticks = [
-        float(f"{factor}e{power}") for power in powers if power % stride == 0 for factor in factors
-    ]
-    return [value for value in ticks if low <= value <= high]
+    low, high = map(float, axes.dataLim.intervaly)
+    if from_zero and low >= 0:
+        axes.update_datalim([(0, 0)])
+        axes.set_ylim(bottom=0)
+    elif low > 0 and high / low >= DECADE:
+        axes.set_yscale("log")
+        axes.minorticks_off()
+        factors = (1, 2, 5) if high / low < DECADE**3 else (1,)
+        axes.yaxis.set_major_locator(ticker.LogLocator(subs=factors, numticks=12))
+    if high <= ceiling < axes.get_ylim()[1]:
+        axes.set_ylim(top=ceiling)
+    axes.set_xlim(left=0)
+    axes.xaxis.set_major_locator(ticker.MaxNLocator(6, steps=[1, 2, 5], integer=True))
+    for axis in (axes.xaxis, axes.yaxis):
+        axis.set_major_formatter(lambda value, _: tick_label(value))
 
 
 def tick_label(value: float) -> str:
@@ -186,56 +199,6 @@ def tick_label(value: float) -> str:
         if size <= abs(value) < 1e15:
             return f"{value / size:g}{letter}"
     return f"{value:g}"
-
-
-def _grid(x: Axis, y: Axis) -> str:
-    """Return the SVG of the horizontal grid lines, and of the tick labels of both axes."""
-    lines = ""
-    labels = ""
-    for tick in y.ticks:
-        height = y.position(np.array(tick))
-        lines += f"M{LEFT} {height:.1f}H{WIDTH - RIGHT}"
-        labels += f'<text x="{LEFT - 6}" y="{height:.1f}" class="y">{tick_label(tick)}</text>'
-    for tick in x.ticks:
-        left = x.position(np.array(tick))
-        labels += f'<text x="{left:.1f}" y="{HEIGHT - 6}" class="x">{tick_label(tick)}</text>'
-    return f'<path class="grid" d="{lines}"/>{labels}'
-
-
-def _draw(curve: Series, x: Axis, y: Axis, color: str) -> str:
-    """Return a curve as SVG: a band for its range if it is long, its line, and its points."""
-    steps, mean, _, _ = downsample(curve.x, curve.y)
-    svg = ""
-    if len(curve.x) > POINTS:
-        lows, highs = curve.bounds()
-        _, _, low, _ = downsample(curve.x, lows)
-        _, _, _, high = downsample(curve.x, highs)
-        finite = np.isfinite(low) & np.isfinite(high)
-        outline_x = np.concatenate([steps[finite], steps[finite][::-1]])
-        outline_y = np.concatenate([low[finite], high[finite][::-1]])
-        outline = _path(x.position(outline_x), y.position(outline_y))
-        svg = f'<path class="range {color}" d="{outline}Z"/>'
-    svg += f'<path class="curve {color}" d="{_path(x.position(steps), y.position(mean))}"/>'
-    if curve.marked and len(curve.x) <= POINTS / 4:
-        for step, value in zip(curve.x, curve.y, strict=True):
-            if math.isfinite(value):
-                center = f'cx="{x.position(step):.1f}" cy="{y.position(value):.1f}"'
-                tooltip = f"{escape(curve.name)}, step {step:,.0f}: {value:.4g}"
-                svg += f'<circle class="{color}" r="2.5" {center}><title>{tooltip}</title></circle>'
-    return svg
-
-
-def _path(x: np.ndarray, y: np.ndarray) -> str:
-    """Return the points as SVG path data, with a new subpath after each gap."""
-    commands = []
-    pen = "M"
-    for left, top in zip(x.tolist(), y.tolist(), strict=True):
-        if math.isfinite(top):
-            commands.append(f"{pen}{left:.1f} {top:.1f}")
-            pen = "L"
-        else:
-            pen = "M"
-    return "".join(commands)
 
 
 def downsample(

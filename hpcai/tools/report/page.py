@@ -29,7 +29,7 @@ PAGE_START = (
     '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
     '<meta name="viewport" content="width=device-width, initial-scale=1"><title>'
 )
-"""The pages of all releases begin so, which tells them from another program's report.html."""
+"""Every page begins so, which tells it from another program's report.html."""
 
 
 def page(runs: Sequence[RunRecord]) -> str:

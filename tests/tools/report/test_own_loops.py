@@ -18,6 +18,7 @@ from hpcai.tools.report import curve, figures, page, reading
 from hpcai.tools.report.__main__ import main
 from tests.support.report.report import HOSTILE, Page
 from tests.support.report.shown_figures import TRAINING, epoch, of_text, record, step
+from tests.tools.report.charts import ticks
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 
@@ -128,14 +129,14 @@ def test_any_numbers_have_a_report_with_few_ticks_inside_its_charts(tmp_path, ca
     assert rows["last loss"] == last
     assert ("not finite in" in rows["loss"]) == (not np.isfinite(values).all())
     assert len(rows["loss"]) < 120
-    heights = [float(y) for y in re.findall(r'y="([^"]*)" class="y"', page_of(folder))]
+    heights = ticks(page_of(folder), "y")
     assert 0 < len(heights) < 25
     assert all(0 <= height <= 230 for height in heights)
 
 
 @pytest.mark.smoke
 def test_names_stay_text(tmp_path, capsys):
-    name = f"{HOSTILE}\x1b[2J\n"
+    name = f"{HOSTILE}$\\frac{{$\x1b[2J\n"
     folders = [
         own(tmp_path / run, [{name: 1.0}, {name: 2.0}], [BEGIN | {"options": {name: run}}])
         for run in "ab"

@@ -4,6 +4,7 @@ import json
 import math
 import os
 import shutil
+import sys
 
 import numpy as np
 import pytest
@@ -45,6 +46,13 @@ def test_the_page_needs_nothing_else_and_runs_nothing_of_a_run(runs, tmp_path, c
         "16",
     ):
         assert heading in text, heading
+
+
+def test_only_the_page_needs_matplotlib(runs, capsys, monkeypatch):
+    monkeypatch.setitem(sys.modules, "matplotlib", None)
+    assert main([str(runs), "--text"]) == 0
+    assert main([str(runs)]) == 2
+    assert "pip install matplotlib, or pass --text" in capsys.readouterr().err
 
 
 def test_a_folder_whose_name_is_no_text_has_a_report(runs, tmp_path, capsys):

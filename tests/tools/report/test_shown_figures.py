@@ -12,6 +12,7 @@ import pytest
 from hpcai.tools.report import chart, figures, page, reading
 from hpcai.tools.report.__main__ import main
 from tests.support.report.shown_figures import TRAINING, epoch, of_text, record, step
+from tests.tools.report.charts import path_of, ticks
 
 HOUR = 3600
 
@@ -235,14 +236,14 @@ def test_options_are_listed_if_they_are_not_the_default(tmp_path):
 def values_in(picture, curve):
     """The points of a curve, read off the picture's axes as a person does."""
     axes = {}
-    for axis, place in (("x", "x"), ("y", "y")):
-        ticks = re.findall(rf'<text x="([\d.]+)" y="([\d.]+)" class="{axis}">(.*?)</text>', picture)
-        units = {"k": 1e3, "M": 1e6}
-        named = [float(entry.rstrip("kM")) * units.get(entry[-1], 1) for _, _, entry in ticks]
-        axes[axis] = np.array([float(tick[place == "y"]) for tick in ticks]), np.array(named)
+    for axis in "xy":
+        labels = ticks(picture, axis)
+        named = [float(label.replace("k", "e3")) for label in labels.values()]
+        # A label's baseline lies 4 points below its grid line.
+        axes[axis] = np.array([*labels]) - (4.2 if axis == "y" else 0), np.array(named)
         # larger ones to the right, and above
         assert (np.diff(axes[axis][0]) * (1 if axis == "x" else -1) > 0).all()
-    points = re.search(rf'class="curve c{curve}" d="M(.*?)"', picture)[1].replace("L", " ").split()
+    points = re.findall(r"[\d.]+", path_of(picture, curve))
     leaves = []
     for (places, values), some in zip(axes.values(), (points[::2], points[1::2]), strict=True):
         steps = np.diff(values)
@@ -343,11 +344,11 @@ def test_each_chart_shows_the_figure_of_its_title(tmp_path, monkeypatch):
 def test_an_axis_ends_at_its_ceiling_unless_values_exceed_it(values, top):
     series = chart.Series("test", np.array([1.0, 2.0]), np.array(values))
     svg = chart.chart("Test accuracy", [series], ceiling=1.0)
-    assert re.findall(r'class="y">(.*?)<', svg)[-1] == top
+    assert [*ticks(svg, "y").values()][-1] == top
 
 
 def test_the_accuracy_axis_of_a_perfect_run_ends_at_1():
     epoch = {"kind": "epoch", "at": 1.0, "step": 5, "epoch": 1, "test_accuracy": 1.0}
     run = reading.RunRecord("perfect", {}, [epoch], {})
     (svg,) = [figure for figure in page._curves([run]) if "Test accuracy" in figure]
-    assert re.findall(r'class="y">(.*?)<', svg)[-1] == "1"
+    assert [*ticks(svg, "y").values()][-1] == "1"

@@ -16,7 +16,7 @@ class PyHpcai(PythonPackage):
 
     version("main", branch="main")
 
-    variant("plot", default=False, description="Plots of training runs and benchmarks")
+    variant("plot", default=False, description="Reports and plots of runs and benchmarks")
     variant("torch", default=False, description="The backend for PyTorch")
 
     with default_args(type="build"):
