@@ -1,11 +1,15 @@
-"""The progress line, which shows how far a run is."""
+"""The progress line, which shows how far a run is.
+
+tqdm formats the line, but no `tqdm` object draws it: such an object starts a thread and a
+multiprocessing lock, takes a rank's stderr for the user's terminal, and blocks on a full pipe.
+"""
 
 from __future__ import annotations
 
 import itertools
 import os
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from time import perf_counter
 
 from hpcai.comm.launch import processes
@@ -13,7 +17,6 @@ from hpcai.comm.launch.launcher import launch
 from hpcai.common.batch_job import batch_job
 from hpcai.common.integers import ceil_div
 from hpcai.common.output import ignoring_write_errors
-from hpcai.common.text import duration
 
 REDRAW_S = 0.1
 """The seconds between two updates on a terminal. Drawing in every step would slow short steps."""
@@ -23,9 +26,6 @@ LINE_S = 10.0
 
 LAUNCHER_NAMES = ("mpirun", "mpiexec", "prterun", "orterun", "srun")
 
-MIN_BAR_WIDTH = 8
-MAX_BAR_WIDTH = 40
-GAP = "  "
 DEFAULT_COLUMNS = 80
 
 MAX_VALUES = 4
@@ -66,13 +66,7 @@ class ProgressLine:
         interval_s = LINE_S if self.terminal is None else REDRAW_S
         if now - self.drawn < interval_s:
             return
-        parts = self._parts(step, values, rate(), now)
-        if self.terminal is None:
-            self._write(GAP.join(parts))
-        else:
-            # The width is read at each update, since the user may resize the terminal.
-            fraction_done = step / self.steps if self.steps else None
-            self._write(fit_line(parts, fraction_done, columns(self.terminal)))
+        self._write(self._format(step, values, rate(), now))
         self.drawn = now
 
     def print(self, text: str) -> None:
@@ -89,32 +83,45 @@ class ProgressLine:
             self._write("")
             self.is_visible = False
 
-    def _parts(self, step: int, values: Mapping[str, float], rate: float, now: float) -> list[str]:
-        """Return the fields of the progress line: epoch, step, values, time left and rate.
+    def _format(self, step: int, values: Mapping[str, float], rate: float, now: float) -> str:
+        """Return the line: a bar on a terminal, then epoch, step, time left, values and rate.
 
-        A narrow terminal drops fields from the end, so the most important come first.
+        A narrow terminal cuts the end, so the most important fields come first.
         """
-        assert self._first is not None
-        first_step, first_time = self._first
-        parts = []
+        from tqdm import tqdm  # here, so that only a rank that draws pays for the import
+
+        layout = "step {n_fmt}{postfix}"
+        if self.steps:
+            layout = "step {n_fmt}/{total_fmt}, {remaining} left{postfix}"
         if self.epochs:
             # `step` counts from 1, so an epoch's last step must still show that epoch.
             epoch = min(self.epochs, (step - 1) // self.steps_per_epoch + 1)
-            parts.append(f"epoch {_padded_count(epoch, self.epochs)}")
-        parts.append(f"step {_padded_count(step, self.steps)}" if self.steps else f"step {step:,}")
-        for name, value in itertools.islice(values.items(), MAX_VALUES):
-            parts.append(f"{name} {_format_value(value)}")
-        if self.steps:
-            time_left = "--:--"
-            if step != first_step:
-                # Only this start's steps count, since a resume did not spend time on the others.
-                step_s = (now - first_time) / (step - first_step)
-                time_left = duration(step_s * (self.steps - step))
-            parts.append(f"{time_left} left")
+            layout = f"epoch {epoch}/{self.epochs}, {layout}"
+        width = None
+        if self.terminal is not None:
+            # The width is read at each update, since the user may resize the terminal. A line that
+            # fills the last column may wrap, and "\r" returns only within one row.
+            width = max(1, columns(self.terminal) - 1)
+            if self.steps:
+                layout = "{percentage:3.0f}%|{bar}| " + layout
+        shown = itertools.islice(values.items(), MAX_VALUES)
+        fields = [f"{name} {value:.5g}" for name, value in shown]
         # Slow steps need decimals, or their rate would show as 0.
         rate_text = f"{rate:,.0f}" if rate >= 10 else f"{rate:.2g}"
-        parts.append(f"{rate_text} {self.unit}/s")
-        return parts
+        fields.append(f"{rate_text} {self.unit}/s")
+        # Only this start's steps predict the time left, since a resume spent no time on the others.
+        assert self._first is not None
+        first_step, first_time = self._first
+        return tqdm.format_meter(
+            n=step,
+            total=self.steps,
+            initial=first_step,
+            elapsed=now - first_time,
+            ncols=width,
+            ascii=".#",
+            bar_format=layout,
+            postfix=", ".join(fields),
+        )
 
     def _write(self, text: str, permanent: bool = False) -> None:
         """Write a line to stderr; on a terminal the next one replaces it, unless `permanent`."""
@@ -129,30 +136,6 @@ class ProgressLine:
         with ignoring_write_errors("stderr"):
             sys.stderr.write(text)
             sys.stderr.flush()
-
-
-def fit_line(parts: Sequence[str], done: float | None, width: int) -> str:
-    """Return one line of less than `width` columns.
-
-    It has as many of the first parts as fit, after a bar of the fraction `done` if that fits too.
-
-    >>> fit_line(["epoch 1/2", "step 25/100", "loss 0.5"], 0.25, 45)
-    '[##......]  epoch 1/2  step 25/100  loss 0.5'
-    >>> fit_line(["epoch 1/2", "step 25/100", "loss 0.5"], 0.25, 30)
-    'epoch 1/2  step 25/100'
-    """
-    shown = list(parts)
-    # A line that fills the last column may wrap, and "\r" returns only within one row.
-    available = width - 1
-    # The first part is cut rather than dropped, so that a narrow terminal still shows something.
-    while len(shown) > 1 and len(GAP.join(shown)) > available:
-        shown.pop()
-    text = GAP.join(shown)[: max(0, available)]
-    bar_width = min(MAX_BAR_WIDTH, available - len(text) - len(GAP) - len("[]"))
-    if done is None or bar_width < MIN_BAR_WIDTH:
-        return text
-    filled = int(bar_width * done)
-    return f"[{'#' * filled}{'.' * (bar_width - filled)}]{GAP}{text}"
 
 
 def terminal() -> int | str | None:
@@ -203,24 +186,3 @@ def _launcher_pid() -> int:
         if processes.name(pid).startswith(LAUNCHER_NAMES):
             return pid
     return 0
-
-
-def _format_value(value: float) -> str:
-    """Format a logged value: a large count as an integer, else with 4 decimals or an exponent."""
-    # Means are floats even for counts. A small whole value may be a measurement, such as an
-    # accuracy of 1, and keeps its decimals.
-    # Above 1e15 nearly every float is whole, and a diverged loss would fill the line with digits.
-    if 100 <= abs(value) < 1e15 and value == int(value):
-        return f"{value:,.0f}"
-    # Below 1e-3, four decimals would leave at most one significant digit. But 0 is exact, and
-    # above 1e6 the exponent is shorter.
-    if value == 0 or 1e-3 <= abs(value) < 1e6:
-        return f"{value:.4f}"
-    return f"{value:.3e}"
-
-
-def _padded_count(count: int, total: int) -> str:
-    """Return "count/total", padded so that the text after it does not move."""
-    total_text = f"{total:,}"
-    count_text = f"{count:,}".rjust(len(total_text))
-    return f"{count_text}/{total_text}"

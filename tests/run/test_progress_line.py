@@ -7,6 +7,7 @@ import os
 import re
 import struct
 import subprocess
+import sys
 import termios
 from types import SimpleNamespace
 from unittest import mock
@@ -15,9 +16,7 @@ import pytest
 
 from hpcai.common import linux
 from hpcai.run import progress_line
-from hpcai.run.progress_line import ProgressLine, columns, fit_line, terminal
-
-PARTS = ["epoch  1/20", "step    25/100", "loss 0.5000", "1:23 left", "12,345 samples/s"]
+from hpcai.run.progress_line import ProgressLine, columns, terminal
 
 
 @pytest.fixture
@@ -73,28 +72,28 @@ def test_on_a_terminal_one_line_is_drawn_again_and_never_deleted_first(screen):
         for frame in drawn
     )
     assert re.fullmatch(
-        r"\[####+\.+\]  epoch 1/2  step  26/100  loss 0\.2500  0 s left  12,345 samples/s",
+        r" 26%\|####+\.+\| epoch 1/2, step 26/100, [\d:]+ left, loss 0\.25, 12,345 samples/s",
         drawn[1][:-3],
     )
-    assert "--:-- left" in drawn[0]
+    assert "? left" in drawn[0]
 
 
 def test_it_is_as_wide_as_the_terminal_is_now(screen):
     line = ProgressLine(100, 50, "samples")
-    for width in (200, 80, 40, 10, 1):
+    for width in (200, 80, 40, 10, 2):
         resize(screen[1], width)
         line.show(50, {"loss": 0.5}, rate)
         assert len(seen(screen).strip("\r").removesuffix("\x1b[K")) < width
 
 
-@pytest.mark.parametrize("done", [0.0, 0.5, 1.0])
-def test_parts_that_do_not_fit_are_dropped_from_the_end(done):
-    for width in range(300):
-        text = fit_line(PARTS, done, width)
-        assert len(text) < max(1, width)
-        shown = [part for part in PARTS if part in text]
-        assert shown == PARTS[: len(shown)]
-    assert fit_line(PARTS, done, 300).endswith(progress_line.GAP.join(PARTS))
+def test_drawing_starts_no_thread_and_no_multiprocessing():
+    program = (
+        "import sys, threading; from hpcai.run import progress_line; progress_line.LINE_S = 0;"
+        "progress_line.ProgressLine(2, 0, 'steps').show(1, {}, lambda: 1);"
+        "print(threading.active_count(), 'multiprocessing.synchronize' in sys.modules)"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert (done.stdout, done.stderr) == ("1 False\n", "step 1/2, ? left, 1 steps/s\n")
 
 
 def test_a_permanent_line_replaces_the_progress_line_and_closing_erases_it(screen):
@@ -119,7 +118,7 @@ def test_a_dumb_terminal_and_a_batch_job_get_plain_lines(screen, monkeypatch, na
     line = ProgressLine(100, 50, "samples")
     line.show(1, {"loss": 0.5}, rate)
     line.close()
-    assert seen(screen) == "epoch 1/2  step   1/100  loss 0.5000  --:-- left  12,345 samples/s\r\n"
+    assert seen(screen) == "epoch 1/2, step 1/100, ? left, loss 0.5, 12,345 samples/s\r\n"
 
 
 def test_a_pipe_gets_a_plain_line_now_and_then(monkeypatch, capsys):
@@ -131,7 +130,7 @@ def test_a_pipe_gets_a_plain_line_now_and_then(monkeypatch, capsys):
     monkeypatch.setattr(progress_line, "LINE_S", 0.0)
     line.show(100, {"loss": 0.5}, rate)
     (printed,) = capsys.readouterr().err.splitlines()
-    assert printed.startswith("epoch 2/2  step 100/100  loss 0.5000  0 s left")
+    assert printed.startswith("epoch 2/2, step 100/100, 00:00 left, loss 0.5")
 
 
 def test_under_a_launcher_its_terminal_counts(screen, monkeypatch):
@@ -164,7 +163,7 @@ def test_the_time_that_is_left_is_that_of_steps_since_the_start(screen, monkeypa
     line = ProgressLine(1100, 100, "samples")  # a run that was resumed after step 1,000
     line.show(1001, {"loss": 0.5}, rate)
     line.show(1011, {"loss": 0.5}, rate)  # 10 steps in 5 s, so the other 89 take 44 s
-    assert "44 s left" in seen(screen)
+    assert "00:44 left" in seen(screen)
 
 
 def test_a_terminal_that_is_gone_has_80_columns(tmp_path):
@@ -179,31 +178,20 @@ def test_a_terminal_without_a_width_has_80_columns_and_is_closed_again(screen):
 
 
 @pytest.mark.parametrize(
-    "width, done, line",
-    [
-        (0, 0.5, ""),
-        (2, 0.5, "a"),
-        (6, 0.5, "ab"),
-        (7, 0.5, "ab  cd"),
-        (18, 0.5, "ab  cd"),
-        (19, 0.25, "[##......]  ab  cd"),
-        (99, 1.0, f"[{'#' * 40}]  ab  cd"),
-        (99, None, "ab  cd"),
-    ],
-)
-def test_the_bar_takes_what_the_text_and_the_last_column_leave(width, done, line):
-    assert fit_line(["ab", "cd"], done, width) == line
-
-
-@pytest.mark.parametrize(
     "steps, per_epoch, step, values, per_s, text",
     [
-        (None, 5, 1234, [], 9.5, "step 1,234  9.5"),
-        (None, 0, 1, [99, -100, 100.5, 0, 7], 1, "a 99.0000  b -100  c 100.5000  d 0.0000  1"),
-        (None, 0, 1, [1e-3, 9e-4, 1e6 + 0.5], 1, "a 0.0010  b 9.000e-04  c 1.000e+06  1"),
-        (None, 0, 1, [1e15, float("nan")], 1, "a 1.000e+15  b nan  1"),
-        (11, 5, 5, [], 150, "epoch 1/3  step  5/11  --:-- left  150"),
-        (11, 5, 6, [], 150, "epoch 2/3  step  6/11  --:-- left  150"),
+        (None, 5, 1234, [], 9.5, "step 1234, 9.5"),
+        (
+            None,
+            0,
+            1,
+            [0.123456, -100, 1e15, float("nan"), 7],
+            1,
+            "a 0.12346, b -100, c 1e+15, d nan, 1",
+        ),
+        (11, 5, 5, [], 150, "epoch 1/3, step 5/11, ? left, 150"),
+        (11, 5, 6, [], 150, "epoch 2/3, step 6/11, ? left, 150"),
+        (11, 0, 12, [], 150, "step 12/?, ? left, 150"),  # the steps of epochs are an estimate
     ],
 )
 def test_the_fields_of_a_line(monkeypatch, capsys, steps, per_epoch, step, values, per_s, text):

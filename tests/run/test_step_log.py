@@ -38,15 +38,15 @@ def test_times_leave_out_checkpoints_and_pauses(tmp_path, monkeypatch, capsys, c
     summary = step_log.read_summary(tmp_path / "summary.json")
     assert (summary["step_ms"], summary["wall_s"]) == (10_000, 40 + 3 * 100 + 2 * 50)
     assert capsys.readouterr().err.splitlines() == [
-        "step 1/1  --:-- left  0.1 steps/s",
-        "step 2/4  5:10 left  0.13 steps/s",
-        "step 4/4  0 s left  0.1 steps/s",
+        "step 1/1, ? left, 0.1 steps/s",
+        "step 2/4, 05:10 left, 0.13 steps/s",
+        "step 4/4, 00:00 left, 0.1 steps/s",
     ]
 
 
 def test_the_line_is_erased_for_other_output_and_at_the_end(monkeypatch, capsys, clock):
     monkeypatch.setattr(progress_line, "terminal", lambda: 2)
-    monkeypatch.setattr(progress_line, "columns", lambda terminal: 10)
+    monkeypatch.setattr(progress_line, "columns", lambda terminal: 17)
     with hpcai.Run(None, threads.alone()) as run:
         for step in run.steps(3):
             clock.now += 0.125
@@ -56,7 +56,14 @@ def test_the_line_is_erased_for_other_output_and_at_the_end(monkeypatch, capsys,
                 run._job.events.warn("b")
     out, err = capsys.readouterr()
     frames = err.replace("\x1b[K", "").split("\r")[1:]
-    assert frames == ["step 1/3", "", "step 2/3", "hpcai: warning: b\n", "step 3/3", ""]
+    assert frames == [
+        " 33%|.| step 1/3",
+        "",
+        " 67%|.| step 2/3",
+        "hpcai: warning: b\n",
+        "100%|#| step 3/3",
+        "",
+    ]
     assert out == "a 1\n"
 
 
