@@ -2,6 +2,10 @@
 
 Only the keywords that the manifest's schema uses are supported. The checks are stricter than the
 standard: 1.0 is not an integer, numbers are finite, and a pattern must match the whole text.
+
+The package jsonschema is not used, since every run checks a manifest before its first step. Its
+import takes 2 s wherever Jupyter has installed its format checkers, and it checks the manifest of
+4,096 nodes 15 times more slowly, in about 4 s.
 """
 
 from __future__ import annotations
