@@ -26,7 +26,7 @@ FIRST_GPT = {
 }
 
 
-def test_fields_that_earlier_versions_lack_get_their_defaults():
+def test_optional_fields_get_their_defaults():
     stored = StoredModel.parse(FIRST_GPT, None)
     assert stored.transformer == describe(Shape(layers=1, width=8, heads=2, context=4))
     assert (stored.quantized, stored.group, stored.trained_quantized, stored.adapters) == (

@@ -1,6 +1,4 @@
-"""Rows and values of tables that a released version kept, or kept apart, still are; and models of
-either release read as they did.
-"""
+"""A table keeps its rows, and keeps its codes apart, in training and in predictions."""
 
 import numpy as np
 import pytest

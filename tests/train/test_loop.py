@@ -482,7 +482,7 @@ SPOILS = {
         "manifest.json differs from its checksum",
     ),
     "manifest foreign": (lambda p: (p / "manifest.json").write_text("[]"), "format"),
-    "manifest of an older version": (
+    "manifest of format 1": (
         lambda p: (p / "manifest.json").write_text('{"format": 1}'),
         "format",
     ),

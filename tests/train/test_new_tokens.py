@@ -32,7 +32,7 @@ UNUSED = 259
 SHORT = {"steps": 3, "batch": 4, "lr": 0.01, "lr_schedule": "constant", "dtype": "f64"}
 
 SAMPLED_DIGEST = "dc84853587e493587ca085f93017ebf7"
-"""What earlier versions stored for the model of `write_base`."""
+"""The sampled digest of the model of `write_base`."""
 
 
 def assert_same_model(actual, expected):
@@ -143,7 +143,7 @@ def test_each_way_to_fill_an_unused_row_is_recognized():
 
 @pytest.mark.promise
 @pytest.mark.parametrize("resume", ["auto", "path"])
-def test_a_run_of_an_earlier_version_goes_on_as_it_began(tmp_path, monkeypatch, resume):
+def test_a_run_with_a_sampled_digest_goes_on_as_it_began(tmp_path, monkeypatch, resume):
     options = write_base(tmp_path) | SHORT
     with monkeypatch.context() as earlier:
         earlier.setattr(new_tokens, "find", lambda *arguments: {})

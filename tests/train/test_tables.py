@@ -418,7 +418,7 @@ def test_a_run_says_when_an_earlier_epoch_was_better():
 
 
 def test_a_run_goes_on_with_the_columns_of_its_checkpoint(homes):
-    """An earlier version learned from the index, and took NA for a category of its own."""
+    """The run has learned from the index, and taken NA for a category of its own."""
     homes["city"] = ["NA", "", "Bern"] * 40
     homes[["id", "zip", "city", "price"]].to_csv("t.csv", index=False)
     first = fit("t.csv", label_column="price", columns="id=number", missing_values="")

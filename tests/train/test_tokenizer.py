@@ -72,7 +72,7 @@ def test_a_run_on_tokens_is_scored_by_bytes_and_resumes(words, tmp_path, capsys)
 
 
 @pytest.mark.promise
-def test_a_run_of_an_earlier_version_goes_on_with_the_special_tokens_in_its_text(
+def test_a_run_that_records_no_rules_goes_on_with_the_special_tokens_in_its_text(
     words, tmp_path, monkeypatch
 ):
     text, folder = words

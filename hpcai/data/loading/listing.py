@@ -54,7 +54,10 @@ _NUMBER = re.compile(r"[0-9a-f]{20,}|(\d+)(\.\d+|)")
 
 
 def listing_like(encoding: Mapping[str, Any] | None) -> str:
-    """Return the listing that holds out the same rows as the run of a model, if there is one."""
+    """Return the listing that holds out the same rows as the run of a model, if there is one.
+
+    An encoding that names no listing stands for the alphabetical one.
+    """
     return str(encoding.get("listing", ALPHABETICAL)) if encoding else BY_NUMBER
 
 

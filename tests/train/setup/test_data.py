@@ -158,7 +158,7 @@ def test_a_path_without_its_kind_is_given_it_whatever_its_ending_if_there_is_suc
 
 @pytest.mark.promise
 @pytest.mark.slow
-def test_a_run_goes_on_with_data_as_an_earlier_version_read_them(tmp_path, monkeypatch):
+def test_a_run_goes_on_with_the_scale_and_classes_of_its_checkpoint(tmp_path, monkeypatch):
     rng = np.random.default_rng(0)
     (tmp_path / "codes.csv").write_text(
         "x,y\n" + "".join(f"{i},{['01', '1', '02'][i % 3]}\n" for i in range(60))
