@@ -140,11 +140,12 @@ def _train(texts: Iterable[str], arguments: TokenizerOptions) -> Any:
     with contextlib.ExitStack() as merging:
 
         def lines() -> Iterator[list[str]]:
+            """Yield the lines. Only reading can stall, since the library shows no progress."""
             try:
                 for text in _checked(texts):
-                    yield _LINE.findall(text)
+                    with progress.waiting_for("the count of words"):
+                        yield _LINE.findall(text)
             finally:
-                # The merges begin here. Unlike reading they show no progress, yet are no stall.
                 merging.enter_context(progress.waiting_for("the merges"))
 
         tokenizer.train_from_iterator(
