@@ -135,20 +135,15 @@ def test_special_tokens_come_first_and_any_text_is_decoded_as_it_was(tmp_path):
     assert tokenizer.decode(tokenizer.encode(sample).ids, skip_special_tokens=False) == sample
 
 
-def test_slow_counting_and_merging_are_no_stall(tmp_path, monkeypatch):
+def test_long_training_is_no_stall(tmp_path, monkeypatch):
     learn = tokenizers.ByteLevelBPETokenizer.train_from_iterator
 
-    def count_slowly(texts):
-        for text in texts:
-            time.sleep(2)
-            yield text
-
-    def learn_slowly(tokenizer, texts, **options):
-        learn(tokenizer, count_slowly(texts), **options)
+    def learn_slowly(*arguments, **options):
+        learn(*arguments, **options)
         time.sleep(2)
 
     monkeypatch.setattr(tokenizers.ByteLevelBPETokenizer, "train_from_iterator", learn_slowly)
-    monkeypatch.setenv("HPCAI_TIMEOUT_S", "1")
+    monkeypatch.setenv("HPCAI_TIMEOUT_S", "0.5")
     (tmp_path / "a.txt").write_text("aa")
     assert train(2, tmp_path / "t.json", tmp_path / "a.txt")["merges"] == [["a", "a"]]
 

@@ -5,7 +5,6 @@ The package tokenizers does the training, on the threads of rank 0.
 
 from __future__ import annotations
 
-import contextlib
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -137,19 +136,9 @@ def _train(texts: Iterable[str], arguments: TokenizerOptions) -> Any:
     from tokenizers import ByteLevelBPETokenizer
 
     tokenizer = ByteLevelBPETokenizer()
-    with contextlib.ExitStack() as merging:
-
-        def lines() -> Iterator[list[str]]:
-            """Yield the lines. Only reading can stall, since the library shows no progress."""
-            try:
-                for text in _checked(texts):
-                    with progress.waiting_for("the count of words"):
-                        yield _LINE.findall(text)
-            finally:
-                merging.enter_context(progress.waiting_for("the merges"))
-
+    with progress.waiting_for("the package tokenizers"):  # it shows no progress, yet is no stall
         tokenizer.train_from_iterator(
-            lines(),
+            map(_LINE.findall, _checked(texts)),
             vocab_size=arguments.vocab_size,
             min_frequency=arguments.min_frequency,
             special_tokens=list(arguments.special_token),
