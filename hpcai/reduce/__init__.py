@@ -5,6 +5,7 @@ engine/       named arrays: the vote, packing, state; the DDP hook and Horovod e
 advice.py     predicts which codec is the fastest
 overlap.py    how much communication a backward pass hides
 buckets/      flat buckets: residuals, non-finite steps, counts; the trainer and FSDP2 enter here
+robust.py     reducers that limit the harm of wrong ranks
 reducers/     one flat array: a codec and its collective; codec_table.py lists those of --compress
 verify.py     collectives that check for silent corruption
 

@@ -207,3 +207,9 @@ def test_a_folder_means_the_files_below_it_but_not_those_behind_a_link_to_a_fold
     (tmp_path / ".hidden").write_text("abc")
     (tmp_path / "deep/loop").symlink_to(tmp_path)
     assert text_files.listing([str(tmp_path)]) == [(tmp_path / "deep/a.txt", 3)]
+
+
+def test_a_very_long_word_is_cut_into_pieces(tmp_path):
+    (tmp_path / "dna.txt").write_text("a" * 5000)
+    model = train(1, tmp_path / "tokenizer.json", tmp_path / "dna.txt", "--vocab-size", 300)
+    assert max(map(len, model["vocab"])) == 2048

@@ -33,6 +33,9 @@ MAX_PAIR_COUNT = 2**31 - 1
 _LINE = re.compile(r"[^\n\0]*\n|[^\n\0]+")
 """A line with its line break, as tokenizers reads files. A null character also ends a line."""
 
+_LONG_WORD = re.compile(r"\w{2048}(?=\w)")
+"""Longer words, as in DNA, are cut: tokenizers takes a time of the square of their length."""
+
 _PRINTABLE = [*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)]
 ALPHABET_BYTES = _PRINTABLE + sorted({*range(256)} - {*_PRINTABLE})
 ALPHABET = [*map(chr, _PRINTABLE), *map(chr, range(256, 512 - len(_PRINTABLE)))]
@@ -138,13 +141,17 @@ def _train(texts: Iterable[str], arguments: TokenizerOptions) -> Any:
     tokenizer = ByteLevelBPETokenizer()
     with progress.waiting_for("the package tokenizers"):  # it shows no progress, yet is no stall
         tokenizer.train_from_iterator(
-            map(_LINE.findall, _checked(texts)),
+            map(_lines, _checked(texts)),
             vocab_size=arguments.vocab_size,
             min_frequency=arguments.min_frequency,
             special_tokens=list(arguments.special_token),
             show_progress=False,
         )
     return tokenizer
+
+
+def _lines(text: str) -> list[str]:
+    return _LINE.findall(_LONG_WORD.sub("\\g<0>\0", text))
 
 
 def _checked(texts: Iterable[str]) -> Iterator[str]:

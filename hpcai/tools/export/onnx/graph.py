@@ -22,12 +22,6 @@ OPSET = 21
 MAX_FILE_BYTES = 2**31 - 1
 """The largest file, in bytes: protobuf's limit."""
 
-Dims = tuple[int | str, ...]
-"""The shape of an input or output.
-
-A name stands for a dynamic length, which is equal wherever the name occurs.
-"""
-
 
 class Graph:
     """An ONNX graph under construction, with its nodes in topological order.
