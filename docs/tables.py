@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import re
 import typing
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +34,13 @@ Table = tuple[Sequence[str], Sequence[Sequence[str]]]
 """A header and rows, whose cells are Markdown."""
 
 REQUEST = re.compile(r"^(<!-- table: (.+) -->\n)(?:\|.*\n)*", re.MULTILINE)
+
+PLAIN = re.compile(
+    r"an integer from [01]( to [\d,]{6,})?"
+    r"|a number (above|from) 0( to 3e\+38)?"
+    r"|a text of one line, without control characters"
+)
+"""Values that need no cell, since only nonsense lies outside of them. --help-all has them."""
 
 ENTRIES: dict[str, Any] = {
     "data": SOURCES,
@@ -74,7 +81,9 @@ def _default(value: Any) -> str:
 def _values(field: Any, reader: Any) -> str:
     if typing.get_type_hints(Options)[field.name] is bool:
         return "true or false"
-    return "" if reader in (readers.text, readers.optional_text) else reader.__doc__ or ""
+    if reader in (readers.text, readers.optional_text) or PLAIN.fullmatch(reader.__doc__ or ""):
+        return ""
+    return reader.__doc__ or ""
 
 
 def as_markdown(text: str) -> str:
@@ -88,25 +97,13 @@ def as_markdown(text: str) -> str:
 
 def entries(option: str) -> Table:
     """Return what an option can name, without the columns that are empty in all rows."""
-    rows = [_entry_row(name, choice) for name, choice in ENTRIES[option].items()]
-    head = (option, "description", "options and defaults", "source")
+    rows = [
+        (f"`{name}`", as_markdown(choice.about), as_markdown(getattr(choice, "source", "")))
+        for name, choice in ENTRIES[option].items()
+    ]
+    head = (option, "description", "source")
     filled = [i for i in range(len(head)) if any(row[i] for row in rows)]
     return [head[i] for i in filled], [[row[i] for i in filled] for row in rows]
-
-
-def _entry_row(name: str, choice: Any) -> tuple[str, ...]:
-    options = getattr(choice, "options", {})  # a data source lists only names
-    defaults = options if isinstance(options, Mapping) else dict.fromkeys(options)
-    flags = [
-        f"--{key.replace('_', '-')} {_default(value).strip('`')}".strip()
-        for key, value in defaults.items()
-    ]
-    return (
-        f"`{name}`",
-        as_markdown(choice.about),
-        ", ".join(f"`{flag}`" for flag in flags),
-        as_markdown(getattr(choice, "source", "")),
-    )
 
 
 def exit_codes() -> Table:

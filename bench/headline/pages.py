@@ -26,7 +26,7 @@ from bench.headline.record import (
 
 PAGES = {
     ROOT / "README.md": ["readme"],
-    ROOT / "docs/speed.md": ["overview", "causes", "gradient_losses"],
+    ROOT / "docs/speed.md": ["overview", "gradient_losses"],
     ROOT / "bench/results/headline.md": [
         "run",
         "allreduce",
@@ -34,6 +34,7 @@ PAGES = {
         "gradients",
         "deepspeed",
         "steps",
+        "causes",
     ],
 }
 """The tables of each page, in their order."""

@@ -8,7 +8,6 @@ import pytest
 import hpcai
 from hpcai import nn, ops
 from hpcai.comm import threads
-from hpcai.comm.jobs import job
 from hpcai.common.xp import namespace
 from hpcai.errors import DataError, UsageError
 from hpcai.optim import Optimizer
@@ -61,17 +60,13 @@ def test_a_layer_written_for_cupy_gets_its_sizes_trains_and_predicts(tmp_path, c
 
 
 @pytest.mark.parametrize("assignment", ['grads["gain"][...] =', 'grads["gain"] ='])
-def test_the_layer_of_the_page_learns_however_it_assigns_its_gradient(
-    tmp_path, monkeypatch, cupy, assignment
-):
-    (program,) = [
-        block.text for block in pages.blocks(pages.DOCS / "core/gpu.md") if "nn.Layer" in block.text
-    ]
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(job, "default", lambda comm: threads.alone())
+def test_the_layer_of_the_page_learns_however_it_assigns_its_gradient(tmp_path, cupy, assignment):
+    blocks = pages.blocks(pages.DOCS / "training/own-model.md")
+    (program,) = [block.text for block in blocks if "nn.Layer" in block.text]
     names = {"__name__": "page"}
     exec(program.replace('grads["gain"][...] =', assignment), names)
-    assert (names["trained"].parameters["tanh.gain"] != 1).all()
+    trained = fit(tmp_path, names["model"], device="cuda")
+    assert (trained.parameters["scale.gain"] != 1).all()
 
 
 def test_a_layer_for_the_other_device_is_refused_by_name(tmp_path, cupy):

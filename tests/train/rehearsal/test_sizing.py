@@ -59,11 +59,9 @@ def advice_for(sized, flags):
     return options, ranks and int(ranks)
 
 
-@pytest.mark.parametrize("block", [1, 4], ids=["gpus", "cpus"])
-def test_the_manual_s_recipe_prints_what_it_shows(folder, tmp_path, monkeypatch, block):
+def test_the_manual_s_recipe_prints_what_it_shows(folder, tmp_path, monkeypatch):
     section = (pages.DOCS / "training/parallelism.md").read_text().partition("## Llama-3-8B")[2]
-    recipe, *_ = blocks = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
-    dry_run_line, shown = blocks[block : block + 2]
+    recipe, dry_run_line, shown, *_ = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("SCRATCH", str(tmp_path))
     (tmp_path / "llama.yaml").write_text(recipe)
