@@ -30,7 +30,8 @@ _PASS_RULES = {"0.5": OUTER_EPOCH, "0.6": SEEDED, "0.7": PLAIN}
 
 def migrate(saved: SavedState, comm: Communicator) -> None:
     """Give `saved.about` the entries that `LoopProgram` writes. Collective."""
-    about = saved.about = {"loops": [], "merged_loops": [], "plans": {}} | saved.about
+    saved.about = {"loops": [], "merged_loops": [], "plans": {}, **saved.about}
+    about = saved.about
     rule = about.get("wrapper_rule", SEEDED if "contents" in about else OUTER_EPOCH)
     about["wrapper_rule"] = _PASS_RULES.get(rule, rule)
 
