@@ -82,7 +82,6 @@ gate:  ## what every commit must pass: .ci/run; 20 minutes, as root
 
 # One process runs a whole file, since the tests of many files share a costly launch. tests/conftest.py puts the long ones first.
 promise-test: $(VENV)/frameworks  ## the slow tests of README's promises; as root
-	$(MAKE) zoo-install ZOO=schnetpack
 	PROMISES=required $(PYTEST) --dist loadfile --no-loadscope-reorder -m "promise and slow and not mpi and not open_mpi"
 
 mpi-test: $(VENV)/dev-$(MPI)

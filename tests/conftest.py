@@ -34,7 +34,12 @@ UNDER_LAUNCHER = bool(LAUNCHED.name)
 
 # They wait for a scheduler, or launch frameworks. If they came last, the other processes of pytest
 # would be idle meanwhile.
-LONG_TESTS = ("tests/submit/", "tests/zoo/", "tests/torch/", "tests/test_pages.py")
+LONG_TESTS = (
+    "tests/submit/test_restart.py",
+    "tests/submit/test_slurm.py",
+    "tests/test_pages.py",
+    "tests/torch/",
+)
 
 # A test that opens an s3:// URL without a server of its own must reach neither a cloud nor a
 # machine's metadata service.

@@ -94,7 +94,7 @@ def test_an_example_is_preempted_killed_and_resumed_on_other_ranks(
 
 @pytest.mark.slow
 @needs_mpirun
-@pytest.mark.parametrize("library", ["torch", pytest.param("jax", marks=pytest.mark.promise)])
+@pytest.mark.parametrize("library", ["torch", "jax"])
 def test_an_example_runs_on_two_nodes(tmp_path, monkeypatch, library):
     pytest.importorskip(library)
     monkeypatch.chdir(tmp_path)

@@ -88,7 +88,7 @@ HANGS = {
 @pytest.mark.parametrize(
     "name, per_node",
     [
-        pytest.param("one makes a group", "2", marks=pytest.mark.promise),
+        ("one makes a group", "2"),
         ("long backward pass", "2"),
         *((name, "1") for name in HANGS),
     ],

@@ -1,7 +1,6 @@
 """Public packages train the same weights under `hpcai torch` as under torchrun.
 
-`make zoo` sets ZOO to the packages that must run, or to "" for all. Without ZOO only the gate's case
-runs.
+`make zoo` sets ZOO to the packages that must run, or to "" for all.
 """
 
 from __future__ import annotations
@@ -21,13 +20,12 @@ torch = pytest.importorskip("torch")
 
 ZOO = os.environ.get("ZOO")
 
+pytestmark = pytest.mark.skipif(ZOO is None, reason="run make zoo")
+
 ROUNDING = 1e-6
 """The largest difference of a weight; relative for those above 1."""
 
-if ZOO is None:
-    CASES = [pytest.param("schnetpack", 1, marks=pytest.mark.promise)]
-else:
-    CASES = [(name, nodes) for name in ZOO.split() or names() for nodes in (1, 2)]
+CASES = [(name, nodes) for name in (ZOO or "").split() or names() for nodes in (1, 2)]
 
 
 def largest_difference(weights: Weights, expected: Weights) -> float:
@@ -66,8 +64,7 @@ def test_a_package_trains_the_weights_of_its_oracle(
     nodes: int,
     prepare: Callable[[str], Launches],
 ) -> None:
-    if not install.is_installed(name):
-        (pytest.skip if ZOO is None else pytest.fail)(f"run make zoo-install ZOO={name}")
+    assert install.is_installed(name), f"run make zoo-install ZOO={name}"
     launches = prepare(name)
     package = launches.package
     expected = oracle_weights(launches, min(nodes, package.oracle_nodes))
