@@ -69,7 +69,7 @@ def predict(data, run="run", **options):
 WRITERS = {
     "t.csv": lambda frame, path: frame.to_csv(path),
     "german.csv": lambda frame, path: frame.to_csv(
-        path, sep=";", decimal=",", encoding="cp1252", date_format="%d.%m.%Y", index=False
+        path, sep=";", decimal=",", encoding="utf-8-sig", date_format="%d.%m.%Y", index=False
     ),
     "t.xlsx": lambda frame, path: frame.to_excel(
         path, index=False, startrow=2, startcol=1, engine="xlsxwriter"
@@ -287,7 +287,7 @@ def test_kept_columns_keep_the_style_of_their_file_and_stay_text(homes, tmp_path
     fit("t.csv", label_column="price", ignore_columns="prediction", **READING)
     predict("t.csv", output="out.csv", keep_columns="*")
     lines, written = (
-        (tmp_path / name).read_text("cp1252").splitlines() for name in ("t.csv", "out.csv")
+        (tmp_path / name).read_text("utf-8-sig").splitlines() for name in ("t.csv", "out.csv")
     )
     assert written[0] == f"{lines[0]};prediction.1"
     assert [line.rpartition(";")[0] for line in written[1:]] == [

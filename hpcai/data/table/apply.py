@@ -614,7 +614,9 @@ def _open(
         rows="empty" if "impute" in encoding else "data",
     )
     if subset != "all":
+        # These rows come from the table of training, which is read as it was then.
         reading = reading._replace(
+            encoding=text_encoding or encoding.get("text_encoding", ""),
             rows="data" if "missing" in encoding else "all",
             totals_by_name=CHECKED_TOTAL not in encoding,
         )
@@ -623,11 +625,10 @@ def _open(
             reading = reading._replace(rows="all")
         needs_all_columns = keeps_columns or subset != "all"
         return formats.open_frame(name, source, reading, None if needs_all_columns else expected)
-    trained_encoding = encoding.get("text_encoding", "")
     if not reading.has_header:  # a program that saves the table again may add the names
-        named = formats.open_file(source, reading._replace(has_header=True), trained_encoding)
+        named = formats.open_file(source, reading._replace(has_header=True))
         reading = reading._replace(has_header=header_scorer(expected)(named.header.names) > 0)
-    return formats.open_file(source, reading, trained_encoding)
+    return formats.open_file(source, reading)
 
 
 def kept_columns(table: str, names: Sequence[str], keep: Sequence[str]) -> list[str]:

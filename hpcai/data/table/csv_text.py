@@ -1,7 +1,7 @@
 """Reads CSV and similar text tables.
 
-It detects the encoding, the delimiter and the header, and splits the file into blocks of complete
-rows, which Arrow parses.
+It detects the delimiter and the header, and splits the file into blocks of complete rows, which
+Arrow parses.
 """
 
 from __future__ import annotations
@@ -12,12 +12,11 @@ import io
 import os
 import re
 import sys
-from collections.abc import Callable, Collection, Iterator
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Iterator
 from functools import lru_cache, partial
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple, cast
+from typing import Any, BinaryIO, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -25,7 +24,7 @@ import pyarrow.csv
 
 from hpcai.common.text import counted, printable
 from hpcai.data.encoding.spec import LABELS
-from hpcai.data.safe_files import kind_of, opened
+from hpcai.data.safe_files import opened
 from hpcai.data.table import layout
 from hpcai.data.table.cells import MISSING_TEXT, is_blank, is_missing, is_text, matches, quote_cell
 from hpcai.data.table.layout import COMMENT, TOP_ROWS, Header, PendingBlock, RowBlock
@@ -44,27 +43,24 @@ BLOCK_DIVISOR = 4
 """
 
 MAX_ROW_BYTES = 64 << 20
-"""The longest row, in UTF-8 and without its line break: enough for MAX_COLUMNS."""
+"""How much UTF-8 may be read without finding the end of a row: enough for MAX_COLUMNS."""
 
 MAX_COLUMNS = 1 << 20
 
 SPACES = " "
 """As a delimiter: any number of spaces and tabs."""
 
-WINDOWS = "cp1252"
-"""The fallback for text that is not UTF-8.
-
-Excel writes it in western Europe and the Americas, and it extends Latin-1.
-"""
-
-_WINDOWS_NOTE = (
-    "its text is not UTF-8 and is read as Windows-1252; --encoding names another encoding"
+ENCODING_ADVICE = (
+    "save it as UTF-8, or name its encoding: --encoding cp1252 (western Europe, the Americas), "
+    "cp1250 (central Europe), cp1251 (Cyrillic), gbk, shift_jis, utf-16, or utf-16-le (without a "
+    "byte order mark)"
 )
+
 _COMMENTS_NOTE = "lines of comments are left out"
 _TOP_BYTES = 1 << 18
+_MIN_TOP_LINES = 3
 _MAX_FOOTER_ROWS = 20
 _DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars", SPACES: "spaces"}
-_BOM_ENCODINGS = {"UTF-16": "utf-16", "UTF-32": "utf-32"}
 # Excel's way to declare the delimiter: a first line such as sep=;
 _SEP_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
 _ATTRIBUTE = re.compile(
@@ -82,7 +78,7 @@ class Dialect(NamedTuple):
 
     Attributes:
         delimiter: the character between cells.
-        encoding: a codec's name; "" means UTF-8, with WINDOWS for blocks that are not valid UTF-8.
+        encoding: a codec's name; "" means UTF-8.
         is_arff: whether it is Weka's format, in which either kind of quote encloses a cell.
     """
 
@@ -112,20 +108,23 @@ class TextTable(NamedTuple):
 def open_text(
     path: Path, expected: Collection[str], encoding: str, has_header: bool, tidy: bool
 ) -> TextTable:
-    """Detect the encoding, the delimiter and the header from the start of a file.
+    """Detect the delimiter and the header from the start of a file.
 
     Args:
         path: the file, which may be compressed.
         expected: column names that help to find the header and the delimiter.
-        encoding: the user's --encoding; "" to detect it.
+        encoding: see Dialect.
         has_header, tidy: see `layout.find_header`.
 
     Raises: DataError.
     """
-    lines, encoding, notes = _read_first_lines(path, encoding)
+    later_lines = _read_lines(path, encoding)
+    lines: list[str] = []
+    while len(lines) < _MIN_TOP_LINES and (more := next(later_lines, None)):
+        lines += more
     statements = (line for line in lines if line.strip() and not line.startswith("%"))
     if next(statements, "").lower().lstrip().startswith("@relation"):
-        return _open_arff(path, encoding)
+        return _open_arff(path, encoding, chain(lines, chain.from_iterable(later_lines)))
     _require_few_cells(path, lines, _DELIMITERS)
 
     declared = ""
@@ -135,11 +134,11 @@ def open_text(
         declared = match[1]
         skipped_lines = lines.index(first_line) + 1
     delimiter, rows = _choose_delimiter(path, lines[skipped_lines:], declared, expected)
-    if delimiter != ",":
-        notes.append(f"its cells are separated by {_DELIMITERS.get(delimiter, repr(delimiter))}")
 
     header = layout.find_header([row for _, row in rows], expected, has_header, tidy)
-    header = header._replace(notes=(*notes, *header.notes))
+    if delimiter != ",":
+        note = f"its cells are separated by {_DELIMITERS.get(delimiter, repr(delimiter))}"
+        header = header._replace(notes=(note, *header.notes))
     if header.rows:
         last_header_line, _ = rows[header.rows - 1]
         skipped_lines += last_header_line
@@ -153,31 +152,30 @@ def open_text(
     )
 
 
-def _read_first_lines(path: Path, encoding: str) -> tuple[list[str], str, list[str]]:
-    """Return the first lines of a file, its encoding, and notes on that for the user."""
-    with opened(path) as file:
-        magic = cast(Any, file).peek(4096)
-        encoding = _codec_name(encoding) or _BOM_ENCODINGS.get(kind_of(magic), "")
-        if not encoding and b"\0" in magic:
-            raise DataError(
-                f"{path} has null bytes, so it is not a table, or is UTF-16 without a byte order "
-                "mark: --encoding utf-16-le reads that"
-            )
-        top = _read_top(path, _utf8_reader(path, file, encoding))
-    _require_no_null(path, top, lines_before=0)
-    notes = []
-    utf8 = _as_utf8(path, top, lines_before=0)
-    if utf8 is not top:
-        encoding = WINDOWS
-        notes.append(_WINDOWS_NOTE)
-    elif encoding in _BOM_ENCODINGS.values():
-        notes.append(f"its text is {encoding.upper()}")
-    return _split_lines(utf8.decode().removeprefix("\ufeff")), encoding, notes
+def _read_lines(path: Path, encoding: str) -> Iterator[list[str]]:
+    """Yield the lines of a file, about _TOP_BYTES at a time. Raises: DataError."""
+    by_lines = Dialect(SPACES, encoding)  # ignores quotes, so blocks end at any line break
+    for block in _split_blocks(path, by_lines, _TOP_BYTES):
+        yield _split_lines(path, block)
 
 
-def _split_lines(text: str) -> list[str]:
-    """Split at CR, LF and CRLF only, unlike `str.splitlines`, and keep the line endings."""
-    return io.StringIO(text, newline="").readlines()
+def _split_lines(path: Path, block: _TextBlock) -> list[str]:
+    """Split at CR, LF and CRLF only, unlike `str.splitlines`, and keep the line endings.
+
+    Raises: DataError unless the block is UTF-8.
+    """
+    try:
+        return io.StringIO(block.text.decode(), newline="").readlines()
+    except UnicodeDecodeError as error:
+        raise _bad_byte_error(path, block.text, block.lines_before, error.start) from None
+
+
+def _bad_byte_error(path: Path, text: bytes, lines_before: int, offset: int) -> DataError:
+    line = lines_before + count_lines(text[:offset]) + 1
+    excerpt = text[max(0, offset - 20) : offset + 20]
+    return DataError(
+        f"{path} line {line}: expected text, got the bytes {excerpt!r}; {ENCODING_ADVICE}"
+    )
 
 
 def _require_few_cells(path: Path, lines: list[str], delimiters: Collection[str]) -> None:
@@ -186,7 +184,7 @@ def _require_few_cells(path: Path, lines: list[str], delimiters: Collection[str]
             raise DataError(f"{path} has more than {MAX_COLUMNS:,} columns; leave some out")
 
 
-def _codec_name(encoding: str) -> str:
+def codec_name(encoding: str) -> str:
     """Return Python's canonical name of a text encoding; "" for "". Raises: DataError."""
     try:
         b"a".decode(encoding or "utf-8", "ignore")  # raises unless it is a known text encoding
@@ -195,71 +193,6 @@ def _codec_name(encoding: str) -> str:
             f"--encoding: expected an encoding such as utf-8, cp1252 or shift_jis, got {encoding!r}"
         ) from None
     return encoding and codecs.lookup(encoding).name
-
-
-def _utf8_reader(path: Path, file: BinaryIO, encoding: str) -> Callable[[int], tuple[bytes, bool]]:
-    """Return read(size) -> (bytes, at_eof), which transcodes to UTF-8 if an encoding is given."""
-    decoder = codecs.getincrementaldecoder(encoding)() if encoding else None
-
-    def read(size: int) -> tuple[bytes, bool]:
-        """Read `size` bytes; return them as UTF-8, and whether the file has ended."""
-        raw = file.read(size)
-        at_eof = len(raw) < size
-        if decoder is None:
-            return raw, at_eof
-        try:
-            return decoder.decode(raw, at_eof).encode(), at_eof
-        except UnicodeError as error:
-            raise DataError(
-                f"{path} is not {encoding.upper()} as it should be: {error}; --encoding names "
-                "another"
-            ) from None
-
-    return read
-
-
-def _read_top(path: Path, read: Callable[[int], tuple[bytes, bool]]) -> bytes:
-    """Return the first complete lines: about _TOP_BYTES, and at least a few lines."""
-    top, at_eof = read(_TOP_BYTES)
-    while not at_eof and count_lines(top) < 3:
-        if len(top) - _last_line_break(top) > MAX_ROW_BYTES:
-            raise DataError(
-                f"{path} has a line of more than {MAX_ROW_BYTES:,} bytes; is it a table?"
-            )
-        chunk, at_eof = read(min(len(top), MAX_ROW_BYTES // 16) + _TOP_BYTES)
-        top += chunk
-    if at_eof:
-        return top
-    return top[: _last_line_break(top) + 1]
-
-
-def _last_line_break(text: bytes, stop: int | None = None) -> int:
-    """Return the offset of the last CR or LF before `stop`; -1 if there is none."""
-    return max(text.rfind(b"\n", 0, stop), text.rfind(b"\r", 0, stop))
-
-
-def _as_utf8(path: Path, block: bytes, lines_before: int) -> bytes:
-    """Return the block itself if it is UTF-8, else a copy that is converted from WINDOWS.
-
-    Raises: DataError if it is damaged UTF-8, or neither encoding.
-    """
-    try:
-        if not block.isascii():
-            block.decode()
-        return block
-    except UnicodeDecodeError as error:
-        text = block.decode("utf-8", "replace")
-        invalid = text.count("\ufffd")
-        valid_multibyte = len(text) - len(text.encode("ascii", "ignore")) - invalid
-        if valid_multibyte < invalid:
-            with suppress(UnicodeDecodeError):
-                return block.decode(WINDOWS).encode()
-        line = lines_before + count_lines(block[: error.start]) + 1
-        excerpt = block[max(0, error.start - 20) : error.start + 20]
-        raise DataError(
-            f"{path} line {line} is neither UTF-8 nor Windows-1252: {excerpt!r}; give its "
-            "encoding, as in --encoding latin-1"
-        ) from None
 
 
 NumberedRows = list[tuple[int, list[str]]]
@@ -408,33 +341,27 @@ def _split_rows(lines: list[str], dialect: Dialect) -> Iterator[tuple[int, list[
         yield reader.line_num, row
 
 
-def _open_arff(path: Path, encoding: str) -> TextTable:
+def _open_arff(path: Path, encoding: str, lines: Iterable[str]) -> TextTable:
     """Read the header of an ARFF file, which names the columns and declares the nominal ones."""
     names: list[str] = []
     nominal: list[str] = []
-    line_number = 0
-    by_lines = Dialect(SPACES, encoding)  # ignores quotes, so blocks end at any line break
-    for block in _split_blocks(path, by_lines, skip_lines=0, block_bytes=BLOCK_BYTES):
-        text = _as_utf8(path, block.text, block.lines_before).decode()
-        for line_number, line in enumerate(_split_lines(text), block.lines_before + 1):
-            if attribute := _ATTRIBUTE.match(line):
-                quoted_name, opening_brace = attribute.groups()
-                names += layout.names_in([quoted_name.strip("'\"").replace("\\'", "'")], ())
-                if opening_brace:
-                    nominal.append(names[-1])
-            elif line.strip().lower() == "@data":
-                dialect = Dialect(",", encoding, is_arff=True)
-                return TextTable(path, dialect, Header(names, rows=0), line_number, tuple(nominal))
-    raise DataError(
-        f"{path} begins like an ARFF file, but none of its {counted(line_number, 'line')} is @data"
-    )
+    for line_number, line in enumerate(lines, 1):
+        if attribute := _ATTRIBUTE.match(line):
+            quoted_name, opening_brace = attribute.groups()
+            names += layout.names_in([quoted_name.strip("'\"").replace("\\'", "'")], ())
+            if opening_brace:
+                nominal.append(names[-1])
+        elif line.strip().lower() == "@data":
+            dialect = Dialect(",", encoding, is_arff=True)
+            return TextTable(path, dialect, Header(names, rows=0), line_number, tuple(nominal))
+    raise DataError(f"{path} begins like an ARFF file, but has no line @data")
 
 
 def read_blocks(table: TextTable) -> Iterator[PendingBlock]:
     """Yield the rows below the header. The blocks depend only on the file. Raises: DataError."""
     width = len(table.header.names)
     size = min(BLOCK_BYTES * max(1, width // 100), MAX_ROW_BYTES)
-    for block in _split_blocks(table.path, table.dialect, table.lines, size):
+    for block in _split_blocks(table.path, table.dialect, size, table.lines, tapers=True):
         yield PendingBlock(partial(_read_block, table, block), block.is_last)
 
 
@@ -442,7 +369,7 @@ class _TextBlock(NamedTuple):
     """Consecutive complete rows of a file, not yet parsed.
 
     Attributes:
-        text: the rows.
+        text: the rows in UTF-8, which is checked when they are parsed.
         lines_before: the number of lines in the file above them.
         progress: the fraction of the file that has been read; 1 if its size is unknown.
         is_last: whether the file ends here.
@@ -454,8 +381,12 @@ class _TextBlock(NamedTuple):
     is_last: bool
 
 
+# pyarrow.csv.open_csv cannot do this job (tried with pyarrow 27). Without an error, it takes the
+# rows after an unclosed quote for one cell, and drops the LF of a quoted CRLF at a block's end.
+# It refuses a row that is longer than its blocks, and counts rows, not lines. It also parses every
+# block itself, so threads could not share that work, and no rank could skip the blocks of others.
 def _split_blocks(
-    path: Path, dialect: Dialect, skip_lines: int, block_bytes: int
+    path: Path, dialect: Dialect, block_bytes: int, skip_lines: int = 0, tapers: bool = False
 ) -> Iterator[_TextBlock]:
     """Read a file in chunks, and yield blocks that end at row boundaries.
 
@@ -465,33 +396,46 @@ def _split_blocks(
     Args:
         path: the file, which may be compressed.
         dialect: its encoding and quoting.
+        block_bytes: the usual size of a block.
         skip_lines: the number of lines to drop at the start, such as the header.
-        block_bytes: the usual size of a block; see `_next_read_size`.
+        tapers: whether blocks shrink toward the end of the file; see `_next_read_size`.
 
-    Raises: DataError for a null character, or a row that is too long.
+    Raises: DataError for text in another encoding, or a row that is too long.
     """
+    decoder = codecs.getincrementaldecoder(dialect.encoding)() if dialect.encoding else None
     with opened(path) as file:
-        read = _utf8_reader(path, file, dialect.encoding)
-        file_bytes = _file_size(file)
+        file_bytes = _file_size(file) if tapers else 0
         buffer = b""  # read, but not yet yielded
         lines_done = 0
         at_eof = False
         while not at_eof:
             remaining = file_bytes - file.tell() if file_bytes else sys.maxsize
-            chunk, at_eof = read(_next_read_size(block_bytes, remaining, len(buffer)))
-            is_file_start = lines_done == 0 and not buffer
-            if is_file_start:
-                chunk = chunk.removeprefix(codecs.BOM_UTF8)
-            buffer += chunk
+            size = _next_read_size(block_bytes, remaining, len(buffer))
+            chunk = file.read(size)
+            at_eof = len(chunk) < size
+            try:
+                buffer += decoder.decode(chunk, at_eof).encode() if decoder else chunk
+            except UnicodeError as error:
+                raise DataError(
+                    f"{path} is not {dialect.encoding} ({error}); {ENCODING_ADVICE}"
+                ) from None
+            if lines_done == 0:
+                buffer = buffer.removeprefix(codecs.BOM_UTF8)
 
-            _require_short_rows(path, buffer, dialect, lines_done)
+            # Null bytes are valid UTF-8, but mean UTF-16 or a binary file.
+            if b"\0" in buffer:
+                raise _bad_byte_error(path, buffer, lines_done, buffer.index(b"\0"))
             end = len(buffer) if at_eof else _last_row_boundary(buffer, dialect)
             text = buffer[:end]
             buffer = buffer[end:]
-            _require_no_null(path, text, lines_done)
 
             lines_before = lines_done
             lines_done += count_lines(text)
+            if len(buffer) > MAX_ROW_BYTES:
+                raise DataError(
+                    f"{path} has a row of more than {MAX_ROW_BYTES:,} bytes after line "
+                    f"{lines_done}; is a quote missing?"
+                )
             if lines_before < skip_lines:
                 lines = text.splitlines(keepends=True)
                 text = b"".join(lines[skip_lines - lines_before :])
@@ -517,29 +461,8 @@ def _next_read_size(block_bytes: int, remaining: int, buffered: int) -> int:
         size = max(remaining + 1, block_bytes // BLOCK_DIVISOR)
     else:
         size = min(block_bytes, remaining // BLOCK_DIVISOR)
-    # Doubling the buffer keeps a very long row from taking quadratic time. 4 bytes hold any BOM.
-    return max(size, buffered, 4)
-
-
-def _require_short_rows(path: Path, text: bytes, dialect: Dialect, lines_before: int) -> None:
-    """Raise DataError for a row of more than MAX_ROW_BYTES, whether or not it ends in this text."""
-    start = 0
-    while len(text) - start > MAX_ROW_BYTES:
-        # Room for the longest row and its line break; the added byte stands for a further row.
-        length = _last_row_boundary(text[start : start + MAX_ROW_BYTES + 1] + b"x", dialect)
-        # Blank lines stay in the buffer with the row above them, so they need a limit too.
-        if not length or not text[-MAX_ROW_BYTES:].strip(b"\r\n"):
-            raise DataError(
-                f"{path} has a row of more than {MAX_ROW_BYTES:,} bytes after line "
-                f"{lines_before + count_lines(text[:start])}; is a quote missing?"
-            )
-        start += length
-
-
-def _require_no_null(path: Path, text: bytes, lines_before: int) -> None:
-    if b"\0" in text:
-        line = lines_before + count_lines(text[: text.index(b"\0")]) + 1
-        raise DataError(f"{path} line {line} has a null character; is it a table?")
+    # Doubling the buffer, up to its limit, keeps a very long row from taking quadratic time.
+    return max(size, min(buffered, MAX_ROW_BYTES - buffered))
 
 
 def _complete_rows_length(text: bytes, delimiter: str) -> int:
@@ -560,7 +483,7 @@ def _complete_rows_length(text: bytes, delimiter: str) -> int:
 def _last_row_boundary(text: bytes, dialect: Dialect) -> int:
     """Return the end of the last row that is followed by another."""
     stop = len(text.rstrip(b"\r\n")) if text[-1:] in b"\r\n" else len(text)
-    end = _last_line_break(text, stop) + 1
+    end = max(text.rfind(b"\n", 0, stop), text.rfind(b"\r", 0, stop)) + 1
     allows_multiline_cells = not dialect.is_arff and dialect.delimiter != SPACES
     if allows_multiline_cells and b'"' in text and text.count(b'"', 0, end) % 2:
         # That line break may be inside a quoted cell.
@@ -610,13 +533,13 @@ def _parse_block(table: TextTable, block: _TextBlock, numeric: tuple[int, ...]) 
     """
     delimiter = table.dialect.delimiter
     width = len(table.header.names)
-    text = _as_utf8(table.path, block.text, block.lines_before)
-    notes = () if text is block.text else (_WINDOWS_NOTE,)
+    text = block.text
     is_plain_csv = not table.dialect.is_arff and delimiter != SPACES and delimiter.isascii()
     if block.is_last:
         text = text.rstrip(b"\r\n")
         if text:
             text += b"\n"
+        block = block._replace(text=text)
         has_odd_quotes = is_plain_csv and text.count(b'"') % 2
         if has_odd_quotes and (end := _complete_rows_length(text, delimiter)) < len(text):
             line = block.lines_before + count_lines(text[:end]) + 1
@@ -629,17 +552,17 @@ def _parse_block(table: TextTable, block: _TextBlock, numeric: tuple[int, ...]) 
         if not columns and numeric:
             columns = _arrow_columns(text, delimiter, width, numeric=())
         if columns:
-            locate = partial(_locate_row, table, block.lines_before, text)
-            return RowBlock(columns, len(columns[0]), locate, notes, block.progress)
+            locate = partial(_locate_row, table, block)
+            return RowBlock(columns, len(columns[0]), locate, fraction=block.progress)
 
-    rows, row_notes = _parse_irregular_rows(table, block.lines_before, text, block.is_last)
+    rows, notes = _parse_irregular_rows(table, block)
     line_numbers = [number for number, _ in rows]
     columns = [pa.array([cells[i] for _, cells in rows], pa.string()) for i in range(width)]
     return RowBlock(
         columns,
         len(rows),
         lambda row: f"line {line_numbers[row]}",
-        (*notes, *row_notes),
+        tuple(notes),
         block.progress,
     )
 
@@ -649,15 +572,13 @@ def _convert_options(width: int, numeric: tuple[int, ...]) -> Any:
     """Return Arrow's options that read the columns `numeric` as f64, and the others as texts."""
     types = dict.fromkeys(map(str, range(width)), pa.string())
     types |= dict.fromkeys(map(str, numeric), pa.float64())
-    return pyarrow.csv.ConvertOptions(
-        check_utf8=False, column_types=types, null_values=sorted(MISSING_TEXT)
-    )
+    return pyarrow.csv.ConvertOptions(column_types=types, null_values=sorted(MISSING_TEXT))
 
 
 def _arrow_columns(
     text: bytes, delimiter: str, width: int, numeric: tuple[int, ...]
 ) -> list[Any] | None:
-    """Return the columns of a block as Arrow parses them; None if it cannot."""
+    """Return the columns of a block as Arrow parses them; None if it cannot, as for bad UTF-8."""
     try:
         parsed = pyarrow.csv.read_csv(
             pa.BufferReader(text),
@@ -683,9 +604,9 @@ def _arrow_columns(
     return columns
 
 
-def _locate_row(table: TextTable, lines_before: int, text: bytes, row: int) -> str:
+def _locate_row(table: TextTable, block: _TextBlock, row: int) -> str:
     """Return "line N" for the line on which a row ends, in a block that Arrow parsed."""
-    rows = _split_rows(_split_lines(text.decode()), table.dialect)
+    rows = _split_rows(_split_lines(table.path, block), table.dialect)
     keeps_empty_lines = len(table.header.names) == 1
     line_numbers = (number for number, cells in rows if cells or keeps_empty_lines)
     try:
@@ -693,12 +614,10 @@ def _locate_row(table: TextTable, lines_before: int, text: bytes, row: int) -> s
     except (csv.Error, StopIteration):
         # A cell is longer than the csv module allows; Arrow has no such limit.
         number = row + 1
-    return f"line {lines_before + number}"
+    return f"line {block.lines_before + number}"
 
 
-def _parse_irregular_rows(
-    table: TextTable, lines_before: int, text: bytes, is_last: bool
-) -> tuple[NumberedRows, list[str]]:
+def _parse_irregular_rows(table: TextTable, block: _TextBlock) -> tuple[NumberedRows, list[str]]:
     """Parse a block that Arrow rejects.
 
     Skip blank lines, comments, footnotes at the end of the file, and trailing delimiters.
@@ -711,7 +630,8 @@ def _parse_irregular_rows(
     width = len(names)
     # A row may lack the unnamed columns at the end.
     min_width = max((i + 1 for i, name in enumerate(names) if name), default=width)
-    lines = _split_lines(text.decode())
+    lines = _split_lines(table.path, block)
+    lines_before = block.lines_before
     _require_few_cells(table.path, lines, [dialect.delimiter])
 
     rows: NumberedRows = []
@@ -750,7 +670,7 @@ def _parse_irregular_rows(
 
     if footer:
         number, row = footer[0]
-        is_short_tail = is_last and len(footer) <= _MAX_FOOTER_ROWS
+        is_short_tail = block.is_last and len(footer) <= _MAX_FOOTER_ROWS
         _, last_row = footer[-1]
         if not is_short_tail or not layout.is_note(row, width) or len(last_row) == width:
             hint = "; a cell that contains the delimiter needs quotes" if len(row) > width else ""

@@ -48,7 +48,7 @@ class TableReading(NamedTuple):
 
     Attributes:
         expected: names of columns, by which the header, the delimiter and the sheet are found.
-        encoding: of a text; "" is UTF-8, or else Windows-1252.
+        encoding: of a text; "" is UTF-8.
         rows: "data" leaves out empty rows, totals, notes and units; "empty" keeps empty rows; "all"
             keeps every row.
         totals_by_name: see `layout.without_footer`.
@@ -159,34 +159,13 @@ def _with_class_names(table: str, block: RowBlock, position: int, names: Sequenc
     return block._replace(columns=columns)
 
 
-def open_file(path: Path, reading: TableReading, trained_encoding: str = "") -> OpenTable:
+def open_file(path: Path, reading: TableReading) -> OpenTable:
     """Open a file of text (CSV, ARFF), Parquet, Feather, JSON, Excel, OpenDocument, Stata or SAS.
-
-    Args:
-        trained_encoding: that of the training data. It applies unless the file is plainly UTF-8 or
-            has a byte order mark.
 
     Raises: DataError.
     """
-    if trained_encoding and not reading.encoding and not _is_workbook(path):
-        with safe_files.opened(path) as content:
-            first_bytes = content.read(csv_text.BLOCK_BYTES)
-        if not _contradicts_encoding(first_bytes, trained_encoding):
-            reading = reading._replace(encoding=trained_encoding)
     table = _open_file(path, reading)
     return table._replace(rows=reading.rows, totals_by_name=reading.totals_by_name)
-
-
-def _contradicts_encoding(first_bytes: bytes, encoding: str) -> bool:
-    """Return whether a file's first bytes show that it should not be read with this encoding."""
-    if safe_files.kind_of(first_bytes):  # a byte order mark, or a binary format
-        return True
-    if b"\0" in first_bytes:
-        return False
-    if first_bytes.isascii():
-        return encoding.lower().startswith("utf")
-    # Is it valid UTF-8? Its last character may be cut off.
-    return "\ufffd" not in first_bytes.decode(errors="replace")[:-1]
 
 
 def _open_file(path: Path, reading: TableReading) -> OpenTable:
@@ -206,11 +185,12 @@ def _open_file(path: Path, reading: TableReading) -> OpenTable:
             f"{path} is not a table but {kind}; expected CSV, Excel, Parquet, Feather, JSON, "
             "ARFF, Stata or SAS"
         )
-    start = b"".join(first_bytes.removeprefix(b"\xef\xbb\xbf").split())
-    if start.startswith((b'{"', b"[{")):
-        return _open_json(path, reading.encoding)
+    encoding = csv_text.codec_name(reading.encoding)
+    start = first_bytes.decode(encoding or "utf-8", "ignore").removeprefix("\ufeff")
+    if "".join(start.split()).startswith(('{"', "[{")):
+        return _open_json(path, encoding)
     text = csv_text.open_text(
-        path, reading.expected, reading.encoding, reading.has_header, tidy=reading.rows != "all"
+        path, reading.expected, encoding, reading.has_header, tidy=reading.rows != "all"
     )
     if reading.keeps_comments or match_names(reading.marked_columns, text.header.names[:1]):
         text = text._replace(has_comments=False)
@@ -486,7 +466,7 @@ def _open_json(path: Path, encoding: str) -> OpenTable:
     """
     content = safe_files.read_bytes(path, available() // _OBJECT_BYTES)
     try:
-        records = _json_values(content.decode(encoding).encode() if encoding else content)
+        records = _json_values(content.decode(encoding or "utf-8").removeprefix("\ufeff"))
         if len(records) == 1:
             records = _records_of(records[0])
         columns = dict[str, list[Any]]()
@@ -502,7 +482,9 @@ def _open_json(path: Path, encoding: str) -> OpenTable:
             # Refuse a table so sparse that its 8-byte pointers would dwarf the file.
             if len(columns) * len(records) * 8 > max(1 << 26, 100 * len(content)):
                 raise ValueError(f"its first {row + 1:,} rows have {len(columns):,} different keys")
-    except (ValueError, LookupError, RecursionError) as error:
+    except UnicodeDecodeError as error:
+        raise DataError(f"{path}: {error}; {csv_text.ENCODING_ADVICE}") from None
+    except (ValueError, RecursionError) as error:
         raise DataError(
             f"{path}: expected JSON with an object for each row; {printable(str(error)[:200])}"
         ) from None
@@ -513,7 +495,7 @@ def _open_json(path: Path, encoding: str) -> OpenTable:
     return _in_memory(str(path), [*columns], padded)
 
 
-def _json_values(content: bytes) -> list[Any]:
+def _json_values(text: str) -> list[Any]:
     """Return the objects of JSON lines, or else the values of a document, which may span lines.
 
     Raises: ValueError.
@@ -521,10 +503,10 @@ def _json_values(content: bytes) -> list[Any]:
     # here, since CSV files need none of the loader
     from hpcai.data.loading.formats.json_lines import parse_lines, parse_values
 
-    if content.startswith(b"{"):
+    if text.startswith("{"):
         with suppress(ValueError):
-            return parse_lines(content, first_line=1, skipped=None)
-    return [*parse_values(content.decode("utf-8-sig").rstrip())]
+            return parse_lines(text.encode(), first_line=1, skipped=None)
+    return [*parse_values(text.rstrip())]
 
 
 def _records_of(document: Any) -> list[Any]:

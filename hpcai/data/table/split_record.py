@@ -17,9 +17,7 @@ ROWS = "rows"
 """The field of an encoding that holds a SplitRecord."""
 
 TEST_FRACTION_FIELD = "test_fraction"
-"""The field with a run's --test-fraction. It is no part of the record, whose fields version 0.7
-checks; that version ignores it, and finds by the checksums that it cannot repeat the split.
-"""
+"""The field of an encoding that holds a run's --test-fraction."""
 
 _TOLERANCE = 1e-4
 """How far a row's signature may move when a program saves the table again with fewer digits."""

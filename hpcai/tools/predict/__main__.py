@@ -57,7 +57,8 @@ class PredictOptions:
     )
     encoding: str | None = option(
         None,
-        "a table's character encoding (default: UTF-8, else that of training or Windows-1252)",
+        "a table's character encoding, such as cp1252 or utf-16 (default: UTF-8; with --rows "
+        "test, that of training)",
     )
     top: int = option(0, "list the N likeliest classes with their probabilities", integer(0, 1000))
     rows: Literal["all", "test"] = option(

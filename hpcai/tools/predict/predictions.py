@@ -90,7 +90,8 @@ def predictions(
             * is a wildcard. A CSV file then has the delimiter, the decimal mark and the encoding of
             the data.
         decimal: the decimal mark of a table, if it cannot be guessed.
-        encoding: the character encoding of a table, likewise.
+        encoding: the character encoding of a table, if it is not UTF-8. With rows="test" the
+            default is that of training.
         plot: FILE.png for the confusion matrix, or for the first row's field, its prediction and
             their difference.
     Returns: Predictions.

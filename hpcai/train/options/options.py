@@ -208,7 +208,7 @@ class Options:
     )
     encoding: str | None = _data(
         None,
-        "tables: the character encoding of a text (default: UTF-8, else Windows-1252)",
+        "tables: the character encoding of a text, such as cp1252 or utf-16 (default: UTF-8)",
         metavar="NAME",
     )
     no_header: bool = _data(

@@ -42,7 +42,7 @@ def test_every_row_is_in_one_part(tmp_path, monkeypatch, form):
     raw = text.encode("utf-16" if form == "utf-16" else "utf-8")
     path = tmp_path / "table.csv"
     path.write_bytes(gzip.compress(raw) if form == "gzip" else raw)
-    table = Table(path, ENCODING)
+    table = Table(path, ENCODING, text_encoding="utf-16" if form == "utf-16" else "")
     parts = [read() for read in table.parts()]
     assert len(parts) > 10
     x, y = (
@@ -129,12 +129,13 @@ def test_a_table_that_training_read_without_a_header_may_have_gained_one(tmp_pat
     ) == [[1, 2], [3, 4]]
 
 
-@pytest.mark.parametrize("written", ["cp1251", "utf-8", "utf-16"])
-def test_the_text_encoding_of_training_applies_unless_the_file_shows_another(tmp_path, written):
+@pytest.mark.parametrize("named", ["", "cp1251", "utf-16"])
+def test_new_rows_need_not_have_the_text_encoding_of_training(tmp_path, named):
     kind = ENCODING["columns"][1] | {"values": ["да", "нет"]}
     encoding = ENCODING | {"columns": [ENCODING["columns"][0], kind], "text_encoding": "cp1251"}
-    (tmp_path / "t.csv").write_text("a,kind\n1,нет\n2,да\n", written)
-    assert features_of(Table(tmp_path / "t.csv", encoding)) == [[1, 0, 1], [2, 1, 0]]
+    (tmp_path / "t.csv").write_text("a,kind\n1,нет\n2,да\n", named or "utf-8")
+    table = Table(tmp_path / "t.csv", encoding, text_encoding=named)
+    assert features_of(table) == [[1, 0, 1], [2, 1, 0]]
 
 
 def test_a_point_before_three_digits_is_as_in_training_unless_it_may_group_thousands(tmp_path):

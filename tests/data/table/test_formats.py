@@ -201,13 +201,14 @@ ARFF = "@relation t\n@attribute a numeric\n@attribute kind string\n@attribute y 
 
 
 def test_an_arff_header_may_fill_several_blocks(read, expected, monkeypatch):
-    monkeypatch.setattr("hpcai.data.table.csv_text.BLOCK_BYTES", 50)
+    monkeypatch.setattr(csv_text, "BLOCK_BYTES", 50)
+    monkeypatch.setattr(csv_text, "_TOP_BYTES", 20)
     assert_same(read("t.arff", f"{ARFF}@data\n{LINES}"), expected)
 
 
 @pytest.mark.parametrize(
     "rest, words",
-    [("", "none of its 4 lines is @data"), ("@data\n{0 1.5, 2 1}\n", "is sparse ARFF")],
+    [("", "has no line @data"), ("@data\n{0 1.5, 2 1}\n", "is sparse ARFF")],
 )
 def test_arff_without_dense_data_is_refused(read, rest, words):
     with pytest.raises(DataError, match=words):
@@ -215,14 +216,15 @@ def test_arff_without_dense_data_is_refused(read, rest, words):
 
 
 def test_an_open_quote_does_not_make_the_rest_of_a_file_one_row(read, monkeypatch):
-    monkeypatch.setattr("hpcai.data.table.csv_text.MAX_ROW_BYTES", 500)
+    monkeypatch.setattr(csv_text, "MAX_ROW_BYTES", 500)
+    monkeypatch.setattr(csv_text, "BLOCK_BYTES", 128)
     with pytest.raises(
         DataError, match=r"has a row of more than 500 bytes after line \d+; is a quote missing"
     ):
         read("t.csv", f'a,kind,y\n{LINES}1,"u,0\n{LINES * 20}')
 
 
-@pytest.mark.parametrize("excess", [0, 1])
+@pytest.mark.parametrize("excess", [-2, 129], ids=["within", "a block beyond"])
 @pytest.mark.parametrize(
     "name, delimiter, quote, newline",
     [
@@ -234,19 +236,18 @@ def test_an_open_quote_does_not_make_the_rest_of_a_file_one_row(read, monkeypatc
     ],
 )
 @pytest.mark.parametrize("line", [0, 1, 90, -1], ids=["header", "first", "middle", "last"])
-def test_the_limit_of_a_row_is_exact(
-    tmp_path, monkeypatch, line, name, delimiter, quote, newline, excess
-):
+def test_a_row_has_a_limit(tmp_path, monkeypatch, line, name, delimiter, quote, newline, excess):
     monkeypatch.setattr(csv_text, "MAX_ROW_BYTES", 500)
     monkeypatch.setattr(csv_text, "BLOCK_BYTES", 128)
+    monkeypatch.setattr(csv_text, "_TOP_BYTES", 128)
     rows = [[*COLUMNS], *([*map(str, row)] for row in LISTS * 8)]
     rows[line][1] = quote * 2 + ("x\nx" if quote else "")
     padding = "x" * (500 + excess - len(delimiter.join(rows[line])))
-    rows[line][1] = f"{quote}x\nx{padding}{quote}" if quote else padding
+    rows[line][1] = f"{quote}x{padding}\nx{quote}" if quote else padding
     content = newline.join(map(delimiter.join, rows)).encode()
     path = tmp_path / name
     path.write_bytes(gzip.compress(content) if name.endswith(".gz") else content)
-    if excess:
+    if excess > 0:
         lines_above = line % len(rows)
         with pytest.raises(DataError, match=f"more than 500 bytes after line {lines_above};"):
             read_table(path, OPTIONS)
@@ -257,6 +258,7 @@ def test_the_limit_of_a_row_is_exact(
 
 def test_endless_blank_lines_do_not_fill_the_memory(read, monkeypatch):
     monkeypatch.setattr(csv_text, "MAX_ROW_BYTES", 500)
+    monkeypatch.setattr(csv_text, "BLOCK_BYTES", 128)
     with pytest.raises(DataError, match="more than 500 bytes"):
         read("t.csv", f"a,kind,y\n{LINES}" + "\n" * 5000)
 

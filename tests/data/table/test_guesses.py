@@ -347,7 +347,6 @@ AROUND = {
     "aligned columns": "".join(
         "".join(f"{cell:>12}" for cell in line.split(",")) + "\n" for line in BODY.splitlines()
     ),
-    "Windows-1252": ("Zürich €\n" + BODY).encode("cp1252"),
     "ARFF": (
         "% remark\n"
         "@RELATION r\n"

@@ -58,10 +58,6 @@ FORMS = {
     "gz": gzip.compress(TABLE.encode()),
     "a Mac's zip": zipped("t.csv", TABLE),
     "byte order mark": b"\xef\xbb\xbf" + TABLE.encode(),
-    "UTF-16": TABLE.encode("utf-16"),
-    "UTF-16, big end first": b"\xfe\xff" + TABLE.encode("utf-16-be"),
-    "UTF-16 in gz": gzip.compress(TABLE.encode("utf-16")),
-    "UTF-32": TABLE.encode("utf-32"),
     "semicolons": TABLE.replace(",", ";").encode(),
     "tabs": TABLE.replace(",", "\t").encode(),
     "bars": TABLE.replace(",", "|").encode(),
@@ -83,8 +79,6 @@ FORMS = {
     "names in quotes with a line break": TABLE.replace("b", '" b\n"', 1).encode(),
 }
 NOTES = {
-    "UTF-16": "its text is UTF-16",
-    "UTF-32": "its text is UTF-32",
     "semicolons": "its cells are separated by semicolons",
     "Excel's first line": "separated by semicolons",
     "tabs": "separated by tabs",
@@ -115,7 +109,7 @@ def test_a_table_is_standardized_and_split_whatever_its_form(load, name):
     assert data.notes[0] == "t.csv: 32 rows for training, 8 for testing, 2 features"
     assert "classification with 2 classes (0, 1)" in data.notes[-1]
     assert NOTES.get(name, "") in " ".join(data.notes)
-    assert len(data.notes) == 5 + (name in NOTES or "UTF-16" in name)
+    assert len(data.notes) == 5 + (name in NOTES)
 
 
 def test_columns_are_left_out_and_tables_found_by_folder(load, tmp_path):
@@ -256,7 +250,7 @@ BAD = {
         "\n\uff11\uff12,",
         "line 7, column 'a': expected a number, got '\uff11\uff12'",
     ),
-    "null byte": ("\n5,", "\n5\0,", "null bytes"),
+    "null byte": ("\n5,", "\n5\0,", "line 7: expected text"),
     "hexadecimal": ("\n5,", "\n0x5,", "expected a number, got '0x5'"),
     "a unit": ("\n5,", "\n5k,", "line 7, column 'a': expected a number, got '5k'"),
     "a bound": ("\n5,", "\n<5,", "line 7, column 'a': expected a number, got '<5'"),
@@ -607,23 +601,14 @@ FILES = {
         "4 rows and 2 columns; expected at least 5 rows .a fifth is for testing",
     ),
     "one column": (b"y\n1\n2\n3\n4\n5\n", "5 rows and 1 column"),
-    "no encoding": (
-        b"gr\x81e,y\n1,2\n",
-        r"line 1 is neither UTF-8 nor Windows-1252: b'gr\\x81.*--encoding",
-    ),
     "two encodings": (
         "größe,y\n".encode() + "ß,2\n".encode("latin-1"),
-        "line 2 is neither UTF-8 nor Windows-1252",
-    ),
-    "UTF-16 without a mark": (TABLE.encode("utf-16-le"), "null bytes.*--encoding utf-16-le"),
-    "UTF-16 cut off": (
-        TABLE.replace("kind", "y").encode("utf-16")[:-1],
-        "not UTF-16 as it should be.*truncated data",
+        r"line 2: expected text, got the bytes .*\\xdf,2.*--encoding",
     ),
     "PDF": (b"%PDF-1.4 and so on", "not a table but PDF; expected CSV"),
     "zip in gz": (gzip.compress(zipped("t.csv", TABLE)), "not a table but zip"),
     "npy": (b"\x93NUMPY\1\0", "not a table but npy"),
-    "gz of 100 MB of zeros": (gzip.compress(bytes(100 << 20)), "null bytes"),
+    "gz of 100 MB of zeros": (gzip.compress(bytes(100 << 20)), "line 1: expected text"),
     "gz of 100 MB of one line": (
         gzip.compress(b"a,y\n" + b"1" * (100 << 20)),
         "more than 200 times its size",
@@ -743,11 +728,23 @@ def test_a_null_character_anywhere_is_refused_by_its_line(tmp_path, encoding, ro
     at = 0 if row is None else row + 1
     lines[at] += "\0"
     (tmp_path / "t.csv").write_bytes("\n".join(lines).encode(encoding))
-    words = (
-        "null bytes" if encoding == "utf-8" and at < 100 else f"line {at + 1} has a null character"
-    )
+    named = None if encoding == "utf-8" else encoding
+    with pytest.raises(DataError, match=f"line {at + 1}: expected text"):
+        sources.load(f"csv:{tmp_path / 't.csv'}", label="y", encoding=named)
+
+
+@pytest.mark.parametrize(
+    "content, words",
+    [
+        (TABLE.encode("utf-16")[:-1], "is not utf-16 .*truncated data"),
+        (TABLE.encode("utf-16-le"), "is not utf-16 .*--encoding .*utf-16-le"),
+    ],
+    ids=["cut off", "without a mark"],
+)
+def test_text_that_is_not_in_the_named_encoding_is_refused(tmp_path, content, words):
+    (tmp_path / "t.csv").write_bytes(content)
     with pytest.raises(DataError, match=words):
-        sources.load(f"csv:{tmp_path / 't.csv'}", label="y")
+        sources.load(f"csv:{tmp_path / 't.csv'}", label="kind", encoding="utf-16")
 
 
 def test_long_lines_and_names_are_read_up_to_their_limits(load):

@@ -177,7 +177,7 @@ def _load_table(path: Path) -> Any:
 
 def _plain_table(folder: Path) -> Any:
     raw = unwrapped((folder / "in.csv").read_bytes())
-    text = raw.decode("utf-16" if raw[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")
+    text = raw.decode("utf-8-sig")
     first = text.splitlines()[0]
     delimiter = next(
         (candidate for candidate in "\t;" if candidate in first and "," not in first), ","

@@ -75,7 +75,8 @@ def test_kept_columns_come_first_stay_texts_and_keep_their_names(model, command)
 def test_a_csv_with_kept_columns_has_the_notation_of_the_data(model, command):
     expected = predictions(model, "new.csv", top=1).columns
     Path("new.csv").write_text("a;kind\n0,25;x\n1,5;y\n", "utf-16")
-    command("--keep-columns", "a", "--top", "1", "--output", "kept.csv")
+    assert "--encoding" in command(code=1)
+    command("--encoding", "utf-16", "--keep-columns", "a", "--top", "1", "--output", "kept.csv")
     header, *rows = (line.split(";") for line in Path("kept.csv").read_text("utf-16").splitlines())
     assert header == ["a", "prediction", "class_1", "probability_1"]
     assert [row[:2] for row in rows] == [
@@ -85,14 +86,14 @@ def test_a_csv_with_kept_columns_has_the_notation_of_the_data(model, command):
     assert [row[3] for row in rows] == [
         f"{p:.6g}".replace(".", ",") for p in expected["probability_1"]
     ]
-    command("--top", "1", "--output", "plain.csv")
+    command("--encoding", "utf-16", "--top", "1", "--output", "plain.csv")
     assert Path("plain.csv").read_text("utf-8").startswith("prediction,class_1,probability_1\n")
 
 
 def test_a_class_that_the_encoding_of_the_data_lacks_is_refused(command):
     Path("new.csv").write_text("name,a,kind\nZoë,0.5,x\n", "cp1252")
     assert "which has no 'Ł'; write FILE.xlsx or FILE.jsonl" in command(
-        "--keep-columns", "name", "--output", "o.csv", code=2
+        "--encoding", "cp1252", "--keep-columns", "name", "--output", "o.csv", code=2
     )
     assert not Path("o.csv").exists()
 
