@@ -41,6 +41,9 @@ class ShrinkOptions:
         "", "the data, as for hpcai.train: to evaluate the model, and for methods that learn"
     )
     data_dir: str | None = option(None, "the folder of data files")
+    encoding: str | None = option(
+        None, "a table's character encoding (default: that of training)", metavar="NAME"
+    )
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -62,6 +65,7 @@ def _run(comm: Communicator, argv: Sequence[str]) -> None:
         methods,
         data=options.data,
         data_dir=options.data_dir,
+        encoding=options.encoding,
         comm=comm,
         on_stage=print_stage,
         **method_options,

@@ -91,6 +91,7 @@ def _original_options(model: Weights, ctx: ShrinkContext) -> dict[str, Any]:
     }
     tokenizer = finding.find_file(original.path, text.FILE)
     options = {name: recorded[name] for name in DATA_OPTIONS if recorded.get(name)}
+    options["encoding"] = ctx.encoding or (model.encoding or {}).get("text_encoding")
     for name in (*RUN_OPTIONS, *model.described.spec.settings):
         options[name] = model.identity.get(name)
     if tokenizer:

@@ -64,6 +64,7 @@ def smaller(
     *,
     data: str = "",
     data_dir: str | None = None,
+    encoding: str | None = None,
     comm: Any = None,
     on_stage: Callable[[Stage], object] = lambda stage: None,
     **options: Any,
@@ -79,6 +80,7 @@ def smaller(
         data: a name as for `hpcai.fit`, such as "mnist" or "csv:PATH". Methods learn from its
             training rows; the model before and after each method is evaluated on its test rows.
         data_dir: the folder of data files.
+        encoding: the character encoding of a table; by default that of training.
         comm: the ranks that share the rows, as for `fit`.
         on_stage: a callback, called with each stage on all ranks.
         options: of the methods (see shrink.methods.OPTIONS).
@@ -92,7 +94,7 @@ def smaller(
     output_path = Path(output)
     method_values, option_values = comm.on_root(lambda: _validate(methods, options, output_path))
     temporary_folder = comm.on_root(lambda: temporary_path_for(output_path))
-    ctx = ShrinkContext(comm, data, data_dir, option_values, temporary_folder / "work")
+    ctx = ShrinkContext(comm, data, data_dir, encoding, option_values, temporary_folder / "work")
     model, source = _load(checkpoint, comm)
     stages = [_evaluate("", model, (), ctx, on_stage)]
     with temporary(temporary_folder) if comm.rank == 0 else contextlib.nullcontext():
@@ -164,7 +166,7 @@ def _evaluate(
     metrics = dict[str, Any]()
     if ctx.data:
         metrics = predictions(
-            model.path, ctx.data, ctx.comm, rows="test", data_dir=ctx.folder
+            model.path, ctx.data, ctx.comm, rows="test", data_dir=ctx.folder, encoding=ctx.encoding
         ).summary
     parameter_count = sum(array.size for array in model.arrays.values())
     stored_bytes = WorkGroup(ctx.comm).on_root(lambda: weights.stored_bytes(model.path), READING)

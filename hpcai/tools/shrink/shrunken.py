@@ -37,6 +37,7 @@ class ShrinkContext(NamedTuple):
         comm: all ranks.
         data: as training's --data; empty if there is no data.
         folder: of data files.
+        encoding: of a table's text; None for that of training.
         options: the values of all methods' options by name.
         scratch: a folder for temporary files, which may not exist yet.
     """
@@ -44,6 +45,7 @@ class ShrinkContext(NamedTuple):
     comm: Communicator
     data: str
     folder: str | None
+    encoding: str | None
     options: Mapping[str, Any]
     scratch: Path
 
@@ -81,7 +83,7 @@ def samples(
     """
     if not ctx.data:
         raise UsageError("this method measures the model on samples; give --data, as in training")
-    selection = RowSelection("train", labeled=True, folder=ctx.folder)
+    selection = RowSelection("train", labeled=True, folder=ctx.folder, encoding=ctx.encoding or "")
     source = open_on_all(ctx.comm, ctx.data, model, selection)
     batch_number = 0
     samples_left = limit
