@@ -5,6 +5,7 @@
     2         some lack `inputs`, and some options of the model
     2 to 7    the arrays of a field's cells are in the manifest, as zlib and base64
     2 to 8    the rules for axes and fill values follow from the format
+    2 to 9    a table without `text_encoding` need not be UTF-8
     9         these rules have numbers in place of names
 
 What only the run's data can tell is added later, by data/migration.py.
@@ -26,6 +27,9 @@ from hpcai.checkpoint.contents import Kind, Shard, spans_of
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.shards import LENGTH_BYTES, StoredRun
 from hpcai.common import cells
+
+GUESSED = "guessed"
+"""The `text_encoding` of tables whose content decided it; data/migration.py has this codec."""
 
 _FILL_RULES = {"0.4": "nonzero", "0.5": "stated", "0.6": "inferred"}
 """The name of each rule for fill values that format 9 stores; see data/loading/formats/fills.py."""
@@ -60,6 +64,9 @@ def upgrade(fields: dict[str, Any]) -> None:
         fields["kind"] = _kind_of(fields)
     if fields["kind"] == "training" and "inputs" not in meta:
         meta["identity"] = _MODEL_OPTIONS | meta["identity"]
+    encoding = meta.get("encoding") or {}
+    if "columns" in encoding and "files" not in encoding:  # a table that no loader has read
+        encoding.setdefault("text_encoding", GUESSED)
     _unpack_cells(meta)
     _name_rules(meta, fields["format"])
 

@@ -6,6 +6,7 @@ manifest has no `reading`, and the first ones of format 2 have neither `inputs` 
 
 from __future__ import annotations
 
+import codecs
 import functools
 import json
 from collections.abc import Iterator, Mapping
@@ -15,6 +16,7 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.checkpoint.migration import GUESSED
 from hpcai.checkpoint.naming import MANIFEST
 from hpcai.common import log
 from hpcai.data import sources
@@ -23,6 +25,7 @@ from hpcai.data.encoding.preprocessing import parse_integer
 from hpcai.data.in_memory import idx
 from hpcai.data.language.text import BYTES
 from hpcai.data.options import ReadingRules
+from hpcai.data.safe_files import kind_of
 from hpcai.errors import CheckpointError, DataError, UsageError
 
 MAX_RUN_DAYS = 7
@@ -51,8 +54,8 @@ def possible_rules(
         return [ReadingRules(**meta["reading"])]
     if "template_time" in meta:
         usual = usual._replace(template_time=meta["template_time"])
-    if meta.get("data") and spec.startswith("csv:"):
-        return [usual, usual._replace(keeps_comments=True)]
+    if spec.startswith("csv:"):
+        return _table_rules(meta, usual)
     if not meta.get("data") or sources.form_of(spec) != "text":
         return [usual]
     plain = usual._replace(verbatim_chat=True, only_added_tokens=True)
@@ -61,6 +64,54 @@ def possible_rules(
     lacks_time = usual.template_time and "template_time" not in meta
     days = _days_before(Path(path) / MANIFEST) if lacks_time else ()
     return [usual, plain, *(plain._replace(template_time=day) for day in days)]
+
+
+def _table_rules(meta: Mapping[str, Any], usual: ReadingRules) -> list[ReadingRules]:
+    """As `possible_rules`, for a run on tables."""
+    stored = (meta.get("encoding") or {}).get("text_encoding", GUESSED)
+    if not meta.get("data"):  # no fingerprint can tell
+        return [usual._replace(encoding=stored)]
+    # Only a run whose text mixes encodings has to keep the codec that guesses.
+    encodings = ("", "cp1252", "utf-16", "utf-32", GUESSED) if stored == GUESSED else (stored,)
+    return [
+        usual._replace(encoding=encoding, keeps_comments=keeps_comments)
+        for keeps_comments in (False, True)
+        for encoding in encodings
+    ]
+
+
+class _GuessingDecoder(codecs.IncrementalDecoder):
+    """Decodes a table as a run of format 9 or lower did without --encoding.
+
+    A byte order mark means UTF-16 or UTF-32. Otherwise each chunk is UTF-8, or else Windows-1252.
+    """
+
+    _decoder: codecs.IncrementalDecoder | None = None
+
+    def decode(self, chunk: Any, final: bool = False) -> str:
+        if self._decoder is None:
+            mark = kind_of(chunk)
+            self._decoder = codecs.getincrementaldecoder(mark or "utf-8")()
+        try:
+            return self._decoder.decode(chunk, final)
+        except UnicodeDecodeError as error:
+            if error.encoding != "utf-8":
+                raise
+            self._decoder.reset()
+            return error.object.decode("cp1252")  # with the bytes that the decoder held back
+
+
+def _find_codec(name: str) -> codecs.CodecInfo | None:
+    """Return the codec GUESSED, which writes UTF-8; None for other names."""
+    if name != GUESSED:
+        return None
+    utf8 = codecs.lookup("utf-8")
+    return codecs.CodecInfo(
+        utf8.encode, utf8.decode, incrementaldecoder=_GuessingDecoder, name=name
+    )
+
+
+codecs.register(_find_codec)
 
 
 def _days_before(manifest: Path) -> Iterator[str]:
@@ -162,7 +213,7 @@ def _read_form(
     try:
         if spec is None:
             raise DataError("their name was not stored either")
-        dataset = sources.load(spec, None, label, ignore, like=FIRST_READING)
+        dataset = sources.load(spec, None, label, ignore, like=FIRST_READING, encoding=GUESSED)
     except (DataError, UsageError) as error:
         raise CheckpointError(
             f"{path} does not state the form and scale of samples, and they cannot be taken from "

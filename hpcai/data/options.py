@@ -27,12 +27,14 @@ class ReadingRules(NamedTuple):
 
     Attributes:
         template_time: the time for a chat template that reads the clock, in ISO format; else empty.
+        encoding: the character encoding of a table, unless the options name one; empty for UTF-8.
         keeps_comments: whether the rows of a table that are commented out are data.
         verbatim_chat: see `conversations.load`.
         only_added_tokens, with_settings: see `text.read_tokenizer`.
     """
 
     template_time: str = ""
+    encoding: str = ""
     keeps_comments: bool = False
     verbatim_chat: bool = False
     only_added_tokens: bool = False
@@ -59,8 +61,8 @@ class DataOptions(NamedTuple):
         columns: (name, one of KINDS) for the columns of a table whose kind is not to be guessed.
         missing: further cells that stand for a missing value. If it is empty but not None, texts
             such as NA are names.
-        decimal, encoding: the decimal mark and the character encoding of a table; None guesses
-            them.
+        decimal: the decimal mark of a table; None guesses it.
+        encoding: the character encoding of a table; None is UTF-8.
         has_header: whether a table names its columns; otherwise they are column1, column2 and so
             on.
         group, time: the column whose groups stay on one side of the split, or whose latest rows are

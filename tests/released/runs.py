@@ -29,6 +29,8 @@ CODES = (
     "--model logistic --hash-bits 6 --batch 16 --lr 0.1"
 )
 """5da87d0 kept this table's codes apart and took its last row; c37b5bfc did neither."""
+TOWNS = ["größe,town,y\n", *(f"{n * 7 % 11},{('Köln', 'Ulm')[n % 2]},{n % 3}\n" for n in range(60))]
+"""The lines of a table in Windows-1252, which fd56414e read without --encoding."""
 RUNS = {
     "ebc59ed": {
         "adam-zero3": (2, f"{DIGITS} --zero 3 --bucket-bytes 1000"),
@@ -62,11 +64,12 @@ RUNS = {
         "codes": (1, CODES),
     },
     "c37b5bfc": {"codes": (1, CODES)},
+    "fd56414e": {"towns": (1, "--data csv:data/towns.csv --model mlp --hidden 4 --batch 16")},
 }
 """For each commit and run: the number of ranks, and the options."""
 
 OPTIONS = {"ebc59ed": "--keep 1 --run run"} | dict.fromkeys(
-    ("5da87d0", "c37b5bfc"), "--keep-checkpoints 1 --run-dir run"
+    ("5da87d0", "c37b5bfc", "fd56414e"), "--keep-checkpoints 1 --run-dir run"
 )
 
 
@@ -95,6 +98,7 @@ def data(folder: Path) -> None:
         for n in range(60)
     ]
     (folder / "data/codes.csv").write_text("\n".join(["name,a,code,y", *coded]) + "\n")
+    (folder / "data/towns.csv").write_text("".join(TOWNS), "cp1252")
     pixels = (np.arange(60 * 64) ** 2 * 31 % 251).astype(np.uint8).reshape(60, 8, 8)
     np.savez(folder / "data/images.npz", x=pixels, y=i % 3)
     (folder / "data/text.txt").write_text(" ".join(str(n * n) for n in range(200)))

@@ -15,7 +15,7 @@ from hpcai.comm import READING, WorkGroup
 from hpcai.common.text import counted
 from hpcai.data import migration
 from hpcai.data.language import text
-from hpcai.data.sources import TABLE_OPTIONS
+from hpcai.data.sources import TABLE_OPTIONS, with_kind
 from hpcai.errors import Preempted, UsageError
 from hpcai.nn import pruning
 from hpcai.run.queue.requeue import REQUEUE, RequeueGuard
@@ -91,7 +91,8 @@ def _original_options(model: Weights, ctx: ShrinkContext) -> dict[str, Any]:
     }
     tokenizer = finding.find_file(original.path, text.FILE)
     options = {name: recorded[name] for name in DATA_OPTIONS if recorded.get(name)}
-    options["encoding"] = ctx.encoding or (model.encoding or {}).get("text_encoding")
+    if (with_kind(ctx.data) or ctx.data).startswith("csv:"):
+        options["encoding"] = ctx.encoding or (model.encoding or {}).get("text_encoding")
     for name in (*RUN_OPTIONS, *model.described.spec.settings):
         options[name] = model.identity.get(name)
     if tokenizer:

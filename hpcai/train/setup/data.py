@@ -66,8 +66,11 @@ def load_local(settings: TrainingSettings, fits_scales: bool = True) -> Dataset:
     resumed = settings.origins.readable_resumed_meta()
 
     def read(rules: ReadingRules) -> Dataset:
+        rules = rules._replace(encoding=settings.encoding or rules.encoding)
         data_options = settings.reading._replace(
-            like=migration.encoding_of(resumed or parent), keeps_comments=rules.keeps_comments
+            like=migration.encoding_of(resumed or parent),
+            encoding=rules.encoding or None,
+            keeps_comments=rules.keeps_comments,
         )
         waiting: contextlib.AbstractContextManager[Any] = contextlib.nullcontext()
         if own_name.is_own(settings.data):
