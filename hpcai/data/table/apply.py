@@ -30,7 +30,7 @@ from hpcai.data.table import cells, columns, featurize, formats, guess, parts, s
 from hpcai.data.table.cells import Cells, CodedTexts, Notation, quote_cell
 from hpcai.data.table.formats import OpenTable, TableReading
 from hpcai.data.table.guess import DecimalMark, Guess
-from hpcai.data.table.layout import CHECKED_TOTAL, COMMENT, RowBlock
+from hpcai.data.table.layout import CHECKED_TOTAL, COMMENT, RowBlock, reads_verbatim
 from hpcai.data.table.names import (
     find_columns,
     has_class_names,
@@ -207,7 +207,7 @@ class RowEncoder:
 
     def hashed(self, by_name: Mapping[str, Cells], z: Array) -> Array:
         """Return the sparse cells of the rows. z: their standardized numbers."""
-        is_raw = "missing" not in self.encoding
+        is_raw = reads_verbatim(self.encoding)
         numeric = [column["name"] for column in self.numeric]
         keys = {}
         for column in self.encoding["columns"]:
@@ -617,7 +617,7 @@ def _open(
         # These rows come from the table of training, which is read as it was then.
         reading = reading._replace(
             encoding=text_encoding or encoding.get("text_encoding", ""),
-            rows="data" if "missing" in encoding else "all",
+            rows="all" if reads_verbatim(encoding) else "data",
             totals_by_name=CHECKED_TOTAL not in encoding,
         )
     if not isinstance(source, Path):

@@ -24,6 +24,7 @@ from hpcai.data.table.guess import (
     Problem,
 )
 from hpcai.data.table.labels import Labels
+from hpcai.data.table.layout import reads_verbatim
 from hpcai.data.table.names import group_by
 from hpcai.data.table.roles import ColumnRoles
 from hpcai.data.table.splits import SplitKeys
@@ -109,7 +110,7 @@ def convert_columns(
             by_label[name] = labels.read_labels(column, entry, options, kept)
         elif entry.kind == "category":
             is_hashed = like.get(name, {}).get("kind") == "hashed"
-            if is_hashed and "missing" not in (roles.like or {}):  # see `featurize.hashed_keys`
+            if is_hashed and reads_verbatim(roles.like):  # see `featurize.hashed_keys`
                 coded[name] = cells.texts(column)
             else:
                 coded[name] = cells.categories(column, guess.missing_texts(options), kept)

@@ -303,7 +303,7 @@ def hashed_keys(texts: CodedTexts, column: Mapping[str, Any], is_raw: bool) -> C
 
     Args:
         column: the column's encoding.
-        is_raw: hash all values verbatim, as a checkpoint without the field "missing" expects.
+        is_raw: hash all values as they are written; see `layout.reads_verbatim`.
 
     >>> texts = CodedTexts(np.arange(3), ["007", "7.0", "08"])
     >>> hashed_keys(texts, {"verbatim": ["007"]}, False).values

@@ -52,7 +52,7 @@ class TableReading(NamedTuple):
         rows: "data" leaves out empty rows, totals, notes and units; "empty" keeps empty rows; "all"
             keeps every row.
         totals_by_name: see `layout.without_footer`.
-        keeps_comments: whether rows that are commented out are data, as some checkpoints expect.
+        keeps_comments: whether rows that are commented out are data.
         marked_columns: those in which a model knows values such as #12, which begin no comment.
     """
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import pairwise
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -37,7 +37,7 @@ NO_TOTAL = "does not sum up the rows above, and is kept"
 CHECKED_TOTAL = "checked_total"
 """The field of an encoding whose run has kept such a row.
 
-A checkpoint without it drops such a row by its name alone.
+Without it, a run that has a checkpoint drops such a row by its name alone.
 """
 
 _STATISTIC = re.compile(
@@ -106,6 +106,15 @@ class Header(NamedTuple):
     rows: int
     notes: tuple[str, ...] = ()
     is_data: bool = False
+
+
+def reads_verbatim(encoding: Mapping[str, Any] | None) -> bool:
+    """Return whether a run takes every row for data, and hashes each value as it is written.
+
+    encoding: the checkpoint's, which says so by having no list of missing values; None for a new
+        run.
+    """
+    return encoding is not None and "missing" not in encoding
 
 
 def is_blank_row(row: Sequence[str]) -> bool:

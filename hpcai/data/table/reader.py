@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -17,7 +17,6 @@ from hpcai.data.dataset import Dataset
 from hpcai.data.encoding.preprocessing import (
     MAX_ENCODED_COLUMNS,
     Targets,
-    Task,
     joined_targets,
     label_columns,
 )
@@ -29,7 +28,7 @@ from hpcai.data.table import columns, featurize, formats, guess, labels, parts, 
 from hpcai.data.table.convert import ConvertedTable, column_guesser, convert_columns
 from hpcai.data.table.formats import OpenTable, TableReading
 from hpcai.data.table.guess import Guess, Problem
-from hpcai.data.table.layout import CHECKED_TOTAL, NO_TOTAL
+from hpcai.data.table.layout import CHECKED_TOTAL, NO_TOTAL, reads_verbatim
 from hpcai.data.table.names import find_columns, list_columns, numbered
 from hpcai.data.table.parts import SplitFiles, TablePart
 from hpcai.data.table.roles import (
@@ -143,37 +142,19 @@ def read_frames(name: str, data: Sequence[Any], options: DataOptions) -> Dataset
 def table_reading(options: DataOptions) -> TableReading:
     """Return how to find the table in a file.
 
-    A run that continues a checkpoint selects rows as that checkpoint did. An encoding without the
-    field "missing" stands for taking every row.
+    A run that continues a checkpoint selects rows as that checkpoint did.
     """
     like = options.like
     if like is not None and "columns" not in like and DataSpec.parse(like).inputs:
         like = None  # that run read no table
-    takes_all_rows = like is not None and "missing" not in like
     return TableReading(
         expected=expected_names(options),
         encoding=options.encoding or "",
         has_header=options.has_header,
-        rows="all" if takes_all_rows else "data",
+        rows="all" if reads_verbatim(like) else "data",
         totals_by_name=like is not None and CHECKED_TOTAL not in like,
         keeps_comments=options.keeps_comments,
     )
-
-
-def load(
-    path: Path,
-    label: str | None,
-    ignore: Sequence[str] = (),
-    categorical: Sequence[str] = (),
-    task: Task | None = None,
-    validation: Validation | None = None,
-    hash_bits: int = 0,
-    impute: Literal["mean"] | None = None,
-) -> Dataset:
-    """Read one file with these fields of DataOptions. Raises: DataError."""
-    options = DataOptions(label, ignore, categorical=categorical, task=task, validation=validation)
-    options = options._replace(hash_bits=hash_bits, impute=impute)
-    return read_tables(f"csv:{path}", {"all": [path]}, options)
 
 
 def _table_dataset(
@@ -469,7 +450,7 @@ def _build_dataset(
     rows = split.rows
     total = len(converted.labels[0].present)
     if options.hash_bits:
-        is_raw = roles.like is not None and "missing" not in roles.like
+        is_raw = reads_verbatim(roles.like)
         x = featurize.hashed_features(
             converted.numbers, converted.categories, rows, total, options.hash_bits, is_raw
         )
@@ -572,9 +553,8 @@ def _reading_fields(
         "text_encoding": options.encoding,
     }
     fields = {key: value for key, value in fields.items() if value}
-    # The absence of "missing" selects other rows (see `table_reading`), so it is passed on.
-    checkpoint_lacks_field = roles.like is not None and "missing" not in roles.like
-    if options.missing or not checkpoint_lacks_field:
+    # A run that reads verbatim goes on so, and says it by the absence of this field.
+    if options.missing or not reads_verbatim(roles.like):
         fields["missing"] = [*(options.missing or ())]
     return fields
 

@@ -479,7 +479,7 @@ def test_groups_and_later_times_stay_out_of_the_training_rows(load):
     )
 
 
-def test_the_function_of_the_first_release_takes_the_new_options(tmp_path):
+def test_load_takes_the_options_of_a_table_as_keywords(tmp_path):
     (tmp_path / "t.csv").write_text(table(";", a=["1.500"] * 30 + ["2"] * 30))
     assert feature(sources.load("csv:t.csv", tmp_path, "y", decimal=","), "a")[0] == pytest.approx(
         1500

@@ -10,7 +10,7 @@ import pytest
 
 from hpcai.data import dataset, safe_files, sources
 from hpcai.data.encoding.preprocessing import MAX_CLASSES, fit_scale
-from hpcai.data.table import columns, csv_text, featurize, reader
+from hpcai.data.table import columns, csv_text, featurize
 from hpcai.errors import DataError
 
 ROWS = 40
@@ -36,7 +36,7 @@ def load(tmp_path):
     def loaded(content, label="y", ignore=(), categorical=(), task=None, name="t.csv"):
         path = tmp_path / name
         path.write_bytes(content if isinstance(content, bytes) else content.encode())
-        return reader.load(path, label, ignore, categorical, task)
+        return sources.load(f"csv:{path}", None, label, ignore, categorical=categorical, task=task)
 
     return loaded
 

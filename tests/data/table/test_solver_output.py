@@ -10,6 +10,8 @@ import pyarrow as pa
 import pytest
 
 import hpcai
+from hpcai.checkpoint import finding
+from hpcai.checkpoint.retention import Retention
 from hpcai.comm import threads
 from hpcai.data import sources
 from hpcai.data.table import cells, csv_text, featurize
@@ -125,9 +127,10 @@ def test_a_run_that_took_comments_for_rows_resumes_and_predicts(path, monkeypatc
     rows = np.c_[["1", "#1", "#2", "#3"] * 10, ROWS[:, 1], ROWS[:, 2] > 1.5]
     np.savetxt(path, [NAMES, *rows], "%s")
     options = {"label_column": "drag", "run_dir": path.parent / "run", "comm": threads.alone()}
-    with monkeypatch.context() as released:
-        released.setattr(csv_text, "_read_block", csv_text._parse_block)
-        hpcai.fit(model, str(path), steps=1, **options)
+    with monkeypatch.context() as patch:
+        patch.setattr(csv_text, "_read_block", csv_text._parse_block)
+        stored = finding.newest(hpcai.fit(model, str(path), steps=1, **options).checkpoint)
+    Retention(stored.store, None).amend(stored.name, lambda meta: meta.pop("reading"))
     trained = hpcai.fit(model, str(path), steps=2, resume="auto", **options)
     if model == "mlp":
         assert predictions(trained.checkpoint, str(path)).rows == 40

@@ -23,7 +23,6 @@ import numpy as np
 from hpcai.data import sources
 from hpcai.data.dataset import Dataset
 from hpcai.data.in_memory import idx
-from hpcai.data.table import reader
 from tests.support.fuzz_inputs import damage
 from tests.support.fuzz_inputs.kind import Kind
 
@@ -193,7 +192,7 @@ def _plain_table(folder: Path) -> Any:
     ]
     with (folder / "plain.csv").open("w", encoding="utf-8", newline="") as file:
         csv.writer(file).writerows([cell.strip() for cell in row] for row in rows)
-    dataset = reader.load(folder / "plain.csv", "y")
+    dataset = sources.load(f"csv:{folder / 'plain.csv'}", label="y")
     numeric = {
         column["name"] for column in dataset.encoding["columns"] if column["kind"] == "number"
     }
