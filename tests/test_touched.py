@@ -14,6 +14,7 @@ from tests.support import in_turn, touched
     [
         ("hpcai/optim/clip.py", "tests/optim"),
         ("hpcai/comm/calls/arrays.py", "tests/comm"),
+        ("hpcai/checkpoint/format.py", "tests/checkpoint tests/released"),
         ("tests/support/run/resume.py", "tests/run"),
         ("tests/comm/calls/test_fuzz.py", "tests/comm/calls/test_fuzz.py"),
         ("kernels/cpu/codecs/wire.cpp", "tests/ops tests/compress tests/reduce"),

@@ -82,10 +82,12 @@ def tests_of(path: str) -> list[str]:
             return [f"tests/tools/{package}"]
         case ("tests", "support", package, _, *_) if (ROOT / "tests/tools" / package).is_dir():
             return [f"tests/tools/{package}"]
+        case ("hpcai", "checkpoint" | "data" | "train" as package, _, *_):  # they read stored runs
+            return [f"tests/{package}", "tests/released"]
         case ("hpcai", package, _, *_) | ("tests", "support", package, _, *_):
             return [f"tests/{package}"]
         case ("hpcai", _):
-            return ["tests/released", "tests/test_main.py"]
+            return ["tests/test_interface.py", "tests/test_main.py"]
         case ("tests", *_, name) if name.startswith("test_"):
             return [path]
         case ("tests", "standin", *_):
