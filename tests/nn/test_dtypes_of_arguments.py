@@ -54,7 +54,7 @@ def test_samples_and_gradients_have_any_precision(samples, parameters):
     grads = np.zeros_like(flat)
     y = models.forward(model, params, caches, np.ones((5, 4), samples))
     dx = models.backward(
-        model, params, models.per_layer(model, grads), caches, np.ones_like(y), onward=True
+        model, params, models.per_layer(model, grads), caches, np.ones_like(y), need_input_grad=True
     )
     np.testing.assert_allclose(dx[0], [0.322, 0.2001, 0.2043, -0.2352], atol=1e-4)
     for gradient in (grads.astype(samples), np.repeat(grads, 2)[::2]):
