@@ -291,7 +291,8 @@ def test_the_reference_names_the_members_that_it_shows():
 def test_each_result_names_the_code_that_it_measured():
     """By a commit; README's figures, which each release measures anew, by the version."""
     for path in (pages.ROOT / "bench/results").glob("*.md"):
-        assert re.search(r"commit `?[0-9a-f]{8}|hpcai \d\.\d", path.read_text()), path.name
+        pattern = r"hpcai \d\.\d" if path.name == "headline.md" else r"commit `?[0-9a-f]{8}"
+        assert re.search(pattern, path.read_text()), path.name
 
 
 def test_code_on_pages_is_not_wider_than_they_are():
