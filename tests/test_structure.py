@@ -31,6 +31,7 @@ LIBRARIES = {
     "cudnn": {"ops/gpu/cudnn.py"},
     "ml_dtypes": {"common/xp.py"},
     "threadpoolctl": {"ops/blas.py"},
+    "jsonschema": {"checkpoint/schema.py"},
     "tqdm": {"run/progress_line.py"},
     "yaml": {"train/options/config_file.py"},
     "xxhash": {

@@ -44,10 +44,10 @@ def test_the_finder_agrees_with_pythons_own(tmp_path):
     assert ours.find_spec("top.plain") is None
 
 
-def test_the_import_adds_one_finder_and_leaves_process_start_alone():
+def test_the_import_leaves_the_finders_and_process_start_alone():
     check = """
 import multiprocessing, sys
-before = len(sys.meta_path) + 1, [*sys.path_hooks], multiprocessing.Process.start
+before = len(sys.meta_path), [*sys.path_hooks], multiprocessing.Process.start
 import hpcai
 assert (len(sys.meta_path), sys.path_hooks, multiprocessing.Process.start) == before
 import hpcai.comm.base.layout

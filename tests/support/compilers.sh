@@ -24,7 +24,7 @@ emulated_python() {
     version=$(./python-aarch64 -c 'import sysconfig; print(sysconfig.get_python_version())')
     local wheels=(--only-binary=:all: --python-version "$version" --platform manylinux_2_28_aarch64 --platform manylinux2014_aarch64)
     pip install -q --no-warn-conflicts --target "$root/usr/lib/python3/dist-packages" "${wheels[@]}" \
-        nanobind numpy numba ml_dtypes threadpoolctl tqdm PyYAML xxhash mpi4py pytest pytest-mpi pytest-timeout hypothesis
+        nanobind numpy numba ml_dtypes threadpoolctl tqdm jsonschema PyYAML xxhash mpi4py pytest pytest-mpi pytest-timeout hypothesis
     pip download -q "${wheels[@]}" -d "$root/mpich" mpich  # --target would drop its library
     python -m zipfile -e "$root"/mpich/*.whl "$root/mpich"
 }

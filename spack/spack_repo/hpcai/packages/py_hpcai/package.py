@@ -39,6 +39,7 @@ class PyHpcai(PythonPackage):
         depends_on("py-xxhash@3.5:")
         depends_on("py-ml-dtypes@0.5:")
         depends_on("py-threadpoolctl@3.5:")
+        depends_on("py-jsonschema@4.20:")
         depends_on("py-tqdm@4.66.1:")
         depends_on("py-pyarrow@17:")
         depends_on("arrow+compute+parquet+lz4+snappy+zlib+zstd")
