@@ -46,6 +46,7 @@ class SchemaError(ValueError):
 
     def __init__(self, problem: str, field: str = ""):
         super().__init__(f"{field.lstrip('.')} {problem}".lstrip())
+        self.field = field
 
 
 def check(schema: dict[str, Any]) -> Check:

@@ -18,7 +18,7 @@ from __future__ import annotations
 import contextlib
 import math
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
@@ -755,38 +755,6 @@ class Communicator:
         if out is None and getattr(x, "ndim", 1) == 0 and not scalars.is_number(x):
             return arrays.allgather_value(self, x, algorithm)
         return self.collective("allgather", x, "", 0, algorithm, out)
-
-    def allgather_each(self, arrays: Iterable[Array]) -> Iterator[Array]:
-        """Run `allgather` on several arrays in turn.
-
-        Args:
-            arrays: yields arrays in which this rank has written its chunk. Their number, shapes
-                and dtypes are equal on all ranks. Array i + 2 may reuse the memory of array i.
-        Returns: an iterator over the gathered arrays, in order; it yields array i after taking
-            array i + 1.
-        Raises: as `allgather`.
-        """
-        from hpcai.comm.base import pipelined
-
-        yield from pipelined.allgather_in_turn(self, arrays)
-
-    def exchange_each(
-        self, arrays: Iterable[Array], own: Callable[[Array], Array]
-    ) -> Iterator[Array]:
-        """For each array in turn: `alltoall`, apply `own` to the received rows, and `allgather`.
-
-        Args:
-            arrays: yields arrays as for `alltoall`. Their number, shapes and dtypes are equal on
-                all ranks. Array i + 2 may reuse the memory of array i.
-            own: takes the rows that this rank received, in an array like the sent array, valid
-                until its next call. It returns an array in which this rank has written its chunk,
-                as for `allgather`; call i + 2 may reuse the array of call i.
-        Returns: an iterator over the gathered arrays, in order.
-        Raises: as `allgather`.
-        """
-        from hpcai.comm.base import pipelined
-
-        yield from pipelined.exchange_in_turn(self, arrays, own)
 
     def broadcast(self, x: T, root: int = 0, *, out: Any = None, algorithm: str = "auto") -> T:
         """Copy `x` from rank `root` to all ranks, in place.

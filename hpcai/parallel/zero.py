@@ -92,23 +92,6 @@ def gather(
     return flat
 
 
-def memory_in_theory(
-    n: int, ranks: int, stage: int, itemsize: int, states: int, unit_bytes: int = 0
-) -> float:
-    """Return the bytes that a rank keeps of a model of n elements.
-
-    states: the number of arrays of optimizer state.
-
-    >>> [memory_in_theory(1000, 4, stage, 4, 2) for stage in range(4)]
-    [16000.0, 10000.0, 7000.0, 4000.0]
-    """
-    params = n / ranks if stage >= 3 else n
-    grads = n / ranks if stage >= 2 else n
-    state = n / ranks if stage >= 1 else n
-    unit_buffers = max(0, stage - 1)  # one for gradients from stage 2, one for parameters in 3
-    return float(itemsize) * (params + grads + states * state) + unit_buffers * unit_bytes
-
-
 class FullGradients:
     """Gradients of all layers in one flat array.
 

@@ -25,7 +25,7 @@ import xxhash
 from hpcai.comm.algorithms import compressed
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import OnNode, split
-from hpcai.comm.base import domains, pipelined, votes
+from hpcai.comm.base import domains, votes
 from hpcai.comm.base.levels import Levels
 from hpcai.comm.base.protocols import Transport
 from hpcai.comm.base.votes import all_true, any_true, distinct
@@ -426,9 +426,6 @@ class Verified:
         """Call Communicator.allgather, and check the received chunks."""
         self._gather(x, digest(x.reshape(-1)[self.comm.chunk(x.size)]))
         return x
-
-    allgather_each = pipelined.allgather_in_turn
-    exchange_each = pipelined.exchange_in_turn
 
     def compressed_mean(
         self, call: CompressedCall, runs: Sequence[Array], residual: Array | None, key: int = 0

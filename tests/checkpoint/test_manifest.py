@@ -11,6 +11,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import jsonschema
 import numpy as np
 import pytest
 
@@ -68,7 +69,7 @@ def said(raw, name=NAME):
 
 @pytest.mark.slow
 def test_written_manifests_fit_the_published_schema(good):
-    library = pytest.importorskip("jsonschema").Draft202012Validator
+    library = jsonschema.Draft202012Validator
     library.check_schema(manifest.schema_file())
     raw = (good / "manifest.json").read_bytes()
     library(manifest.schema_file()).validate(json.loads(raw))
@@ -84,7 +85,7 @@ def test_the_published_schema_has_no_part_that_is_not_used():
 
 @pytest.mark.slow
 def test_violations_of_the_published_schema_are_refused(any_text):
-    library = pytest.importorskip("jsonschema").Draft202012Validator(manifest.schema_file())
+    library = jsonschema.Draft202012Validator(manifest.schema_file())
     check = schema.check(manifest.schema_file())
     fields = json.loads(any_text + "}")
     refused = 0
@@ -353,11 +354,11 @@ FALSE = {
     ),
     "a path": (
         put("shards", 0, "file", "../../etc/passwd"),
-        "shards[0].file is '../../etc/passwd'; expected text like shard-",
+        "shards[0].file is '../../etc/passwd'; expected text like ^shard-",
     ),
     "an absolute path": (
         put("shards", 0, "file", "/etc/passwd"),
-        "shards[0].file is '/etc/passwd'; expected text like shard-",
+        "shards[0].file is '/etc/passwd'; expected text like ^shard-",
     ),
     "a rank that is none": (
         put("shards", 0, "rank", 8),
@@ -405,7 +406,7 @@ FALSE = {
     "optimizer state of some": (optimizer_of_some, "shards have optimizer."),
     "arrays of no kind": (
         put("shards", 0, "runs", 0, 0, "paramz"),
-        "shards[0].runs[0][0] is 'paramz'; expected text like (params|",
+        "shards[0].runs[0][0] is 'paramz'; expected text like ^(params|",
     ),
     "servers without workers": (
         put("meta", "servers", 2),
@@ -557,7 +558,7 @@ def test_bytes_that_are_no_manifest_are_refused(text):
         sealed(
             text.replace('"format": 2', '"format": true')
         ): "does not say format 2 to 10 but true",
-        sealed(text.replace('"format": 2', '"format": 2.0')): "format is 2.0; expected 2",
+        sealed(text.replace('"format": 2', '"format": 2.0')): "format is 2.0; expected integer",
         sealed(
             text.replace('"compress"', '"deep": ' + "[" * 40 + "]" * 40 + ', "compress"')
         ): "meta has more than 32 levels of nested lists",

@@ -72,7 +72,7 @@ CALLS = pytest.mark.parametrize(
             ["broadcast", "allgather"],
         ),
         (
-            lambda c: [*c.allgather_each([np.ones(4)])] if c.rank else c.allreduce(np.ones(4)),
+            lambda c: c.allgather(np.ones(4)) if c.rank else c.allreduce(np.ones(4)),
             ["allgather", "allreduce"],
         ),
         (

@@ -18,7 +18,7 @@ def test_calls_on_a_node_are_made_and_recorded():
         assert node.reduce_scatter(np.ones(2)).tolist() == [2]
         assert node.allreduce(np.ones(3)).tolist() == [2] * 3
         assert node.alltoall(np.full((2, 2), node.rank)).tolist() == [[0, 0], [1, 1]]
-        assert next(node.allgather_each([np.full((2, 1), node.rank)])).tolist() == [[0], [1]]
+        assert node.allgather(np.full((2, 1), node.rank)).tolist() == [[0], [1]]
         assert {(call.beside, call.level) for call in counted.calls} == {(False, "node")}
         return [call.nbytes for call in counted.calls]
 
@@ -45,8 +45,6 @@ def test_a_silent_rank_receives_its_own_data_from_all_ranks():
         x = np.arange(6.0).reshape(3, 2)
         assert collective(x) is x
         assert x.tolist() == [[2.0, 3.0]] * 3
-    (x,) = silent.allgather_each([np.arange(6.0).reshape(3, 2)])
-    assert x.tolist() == [[2.0, 3.0]] * 3
     rows = silent.alltoall(np.arange(6.0).reshape(3, 2))
     rows[1] += 1
     assert silent.allgather(rows).tolist() == [[0.0, 1.0], [3.0, 4.0], [4.0, 5.0]]

@@ -163,10 +163,6 @@ def test_a_verified_mean_is_for_floats():
         verify.Verified(threads.alone()).allreduce(np.ones(2, np.int32), "mean")
 
 
-def test_a_verified_gather_of_no_arrays_yields_nothing():
-    assert list(verify.Verified(threads.alone()).allgather_each([])) == []
-
-
 @pytest.mark.parametrize(
     "per_node, senders, expected",
     [

@@ -13,7 +13,7 @@ from hpcai.comm import threads
 from hpcai.common import arena
 from hpcai.errors import DataError, UsageError
 from hpcai.nn import models
-from hpcai.parallel import stages, zero
+from hpcai.parallel import stages
 from hpcai.strategies.sharded import Sharded, memory_bytes
 from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers import mixed
@@ -211,6 +211,20 @@ def test_the_same_mesh_goes_on_bit_for_bit(tmp_path, text, mesh):
         assert final(tmp_path, "two")[name].tobytes() == array.tobytes(), name
 
 
+def memory_in_theory(
+    n: int, ranks: int, stage: int, itemsize: int, states: int, unit_bytes: int = 0
+) -> float:
+    """Return the bytes that a rank keeps of a model of n elements.
+
+    states: the number of arrays of optimizer state.
+    """
+    params = n / ranks if stage >= 3 else n
+    grads = n / ranks if stage >= 2 else n
+    state = n / ranks if stage >= 1 else n
+    unit_buffers = max(0, stage - 1)  # one for gradients from stage 2, one for parameters in 3
+    return float(itemsize) * (params + grads + states * state) + unit_buffers * unit_bytes
+
+
 @pytest.mark.parametrize("stage", [0, 1, 2, 3])
 @pytest.mark.parametrize("optimizer, states", [("adamw", 2), ("momentum", 1), ("sgd", 0)])
 def test_memory_is_what_the_formula_says(tmp_path, text, stage, optimizer, states):
@@ -239,7 +253,7 @@ def test_memory_is_what_the_formula_says(tmp_path, text, stage, optimizer, state
 
     for memory, n, largest in threads.run(4, program):
         assert sum(memory.values()) == pytest.approx(
-            zero.memory_in_theory(n, 4, stage, 4, states, largest), rel=0.02
+            memory_in_theory(n, 4, stage, 4, states, largest), rel=0.02
         )
         assert memory["optimizer"] == pytest.approx(states * 4 * n / (4 if stage else 1), rel=0.02)
 

@@ -6,7 +6,7 @@ A transport moves bytes between ranks. MpiTransport and ThreadTransport, in tran
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 from hpcai.comm.base.layout import NodeLayout
@@ -185,16 +185,8 @@ class Collectives(Protocol):
     def allgather(self, x: Array) -> Array:
         """As Communicator.allgather."""
 
-    def allgather_each(self, arrays: Iterable[Array]) -> Iterator[Array]:
-        """As Communicator.allgather_each."""
-
     def alltoall(self, x: Array) -> Array:
         """As Communicator.alltoall."""
-
-    def exchange_each(
-        self, arrays: Iterable[Array], own: Callable[[Array], Array]
-    ) -> Iterator[Array]:
-        """As Communicator.exchange_each."""
 
 
 class SplittableComm(Collectives, Protocol):

@@ -347,8 +347,7 @@ def nested_error(call_name: str, outer: str) -> UsageError:
     """Return the error for the call `call_name`, which was made within the call `outer`."""
     return UsageError(
         f"{call_name} while {outer} is under way on the same communicator, as in a signal "
-        "handler, a finalizer, another thread, the work of on_root, or between the arrays of "
-        "allgather_each or exchange_each: make it afterwards"
+        "handler, a finalizer, another thread, or the work of on_root: make it afterwards"
     )
 
 

@@ -53,11 +53,7 @@ _methods = set[CodeType]()
 _waits = set[CodeType]()
 """The code objects of methods that wait for one message."""
 
-_STREAMS = {
-    "allgather_each": "allgather",
-    "exchange_each": "exchange_each",
-    "compressed_mean_on_gpu": checks.COMPRESSED,
-}
+_STREAMS = {"compressed_mean_on_gpu": checks.COMPRESSED}
 """The collectives on several arrays, each with the name under which it is reported."""
 
 _OF_ANY_KIND = ("repeat", "reduce_rounding")

@@ -17,7 +17,6 @@ import numpy as np
 
 from hpcai.comm.algorithms import compressed, schedule
 from hpcai.comm.algorithms.compressed import CompressedCall
-from hpcai.comm.base import pipelined
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.levels import Levels, has_two_levels, layout_of, levels_of
 from hpcai.comm.base.protocols import Collectives
@@ -226,9 +225,6 @@ class Counting:
         self.reductions.append(call)
         return coding_s
 
-    allgather_each = pipelined.allgather_in_turn
-    exchange_each = pipelined.exchange_in_turn
-
     def alltoall(self, x: Array) -> Array:
         """Call Communicator.alltoall and record it."""
         begin = perf_counter()
@@ -334,9 +330,6 @@ class SilentRank:
         self._scattered = x, x.copy()
         x[:] = x[self.rank]
         return x
-
-    allgather_each = pipelined.allgather_in_turn
-    exchange_each = pipelined.exchange_in_turn
 
     def compressed_mean(
         self, call: CompressedCall, runs: Sequence[Array], residual: Array | None, key: int = 0

@@ -84,7 +84,7 @@ def _original_options(model: Weights, ctx: ShrinkContext) -> dict[str, Any]:
     """Return the options with which training builds this model and reads its data. Collective."""
     origin = model.parents[0]["path"] if model.parents else model.path
     original = WorkGroup(ctx.comm).on_all(lambda: finding.newest(origin), READING)
-    # An old checkpoint records no options, but has these in its identity.
+    # A checkpoint that records no options has these in its identity.
     recorded = original.record.options or {
         "label_column": model.identity.get("label"),
         "ignore_columns": model.identity.get("ignore"),

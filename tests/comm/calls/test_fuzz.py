@@ -12,7 +12,6 @@ their order does not matter.
 """
 
 import contextlib
-import itertools
 import os
 from collections import Counter
 from typing import NamedTuple
@@ -32,7 +31,7 @@ HEAP = 1 << 21
 PERIOD = 1021
 COUNT = int(os.environ.get("HPCAI_FUZZ", "400"))
 KINDS = ["allreduce"] * 8 + ["reduce_scatter", "allgather", "broadcast", "alltoall"] * 6
-KINDS += ["iallreduce", "allgather_each", "exchange_each"] * 2 + ["refused"]
+KINDS += ["iallreduce"] * 2 + ["refused"]
 LENGTHS = [
     0,
     1,
@@ -92,7 +91,7 @@ def fitted(drawn, ranks):
     room.
     """
     n = min(drawn.n, HEAP // DTYPES[drawn.name].itemsize - 8)
-    return drawn._replace(n=n - n % ranks * (drawn.kind in ("alltoall", "exchange_each")))
+    return drawn._replace(n=n - n % ranks * (drawn.kind == "alltoall"))
 
 
 class Parts(NamedTuple):
@@ -168,13 +167,10 @@ def test_arrays_in_flight_are_not_written(size, monkeypatch):
 
     def program(comm):
         rng = np.random.default_rng(size)
-        for i in range(COUNT // 10):
+        for _ in range(COUNT // 10):
             drawn = draw(rng)
-            kind = ("exchange_each", "allgather_each", drawn.kind)[i % 3]
             algorithm = drawn.algorithm.replace("mpi", "ring")
-            drawn = fitted(
-                drawn._replace(kind=kind, n=min(drawn.n, 16_000), algorithm=algorithm), size
-            )
+            drawn = fitted(drawn._replace(n=min(drawn.n, 16_000), algorithm=algorithm), size)
             parts = parts_of(drawn, size)
             call(comm, drawn, parts.of(comm.rank), parts)
 
@@ -207,10 +203,8 @@ def call(group, drawn, x, parts):
     elif kind == "broadcast":
         root = drawn.root % group.size
         assert_same(group.broadcast(x, root, algorithm=algorithm), parts.of(root))
-    elif kind == "refused":
-        refused(group, drawn, x)
     else:
-        stream(group, drawn, x, parts)
+        refused(group, drawn, x)
 
 
 def has_source(group, drawn):
@@ -287,53 +281,13 @@ def refused(group, drawn, x):
         group.allreduce(x, OPS[(OPS.index(drawn.op) + odd) % len(OPS)])
 
 
-def stream(group, drawn, x, parts):
-    """One to four arrays in turn, in two places that take turns or in new ones that nobody keeps;
-    owners have two places.
-    """
-    places = (x, np.empty_like(x))
-    owners = itertools.cycle((np.empty_like(x), np.empty_like(x)))
-    count = 1 + drawn.root % 4
-    exchanges = drawn.kind == "exchange_each" and x.size
-
-    def arrays():
-        for i in range(count):
-            own_part = parts.rolled(i).of(group.rank)
-            if drawn.seed % 3:
-                places[i % 2][:] = own_part
-                own_part = places[i % 2]
-            yield own_part.reshape(group.size, -1) if exchanges else own_part
-
-    def largest(rows):
-        owned = next(owners)
-        owned[group.chunk(x.size)] = rows.reshape(group.size, -1).max(0)
-        return owned
-
-    seen = 0
-    for i, result in enumerate(
-        group.exchange_each(arrays(), largest) if exchanges else group.allgather_each(arrays())
-    ):
-        own_part = parts.rolled(i)
-        expected = (
-            np.max([own_part.of(rank) for rank in range(group.size)], 0)
-            if exchanges
-            else gathered(group, own_part)
-        )
-        assert_same(result.reshape(-1), expected)
-        seen += 1
-    assert seen == count
-
-
 def way(group, drawn, nbytes):
     """How the bytes go, in words (kernels/cpu/node/node.cpp decides)."""
-    streams = drawn.kind.endswith("_each")
     if drawn.kind == "refused":
         return "refused"
     if group.size == 1 or not nbytes:
         return "empty or of one rank"
-    if not group.shares_memory or (
-        drawn.algorithm != "auto" and drawn.kind != "alltoall" and not streams
-    ):
+    if not group.shares_memory or (drawn.algorithm != "auto" and drawn.kind != "alltoall"):
         return "by messages"
     if drawn.symmetric != "none" and nbytes > 512:
         return f"in symmetric arrays of {drawn.symmetric} ranks"

@@ -101,7 +101,6 @@ cells(
     mean_of_bool=lambda c: c.reduce_scatter(ones(4, dtype=bool), "mean"),
     objects_sent=lambda c: c.isend(np.array([None, 1]), 1 - c.rank),
     objects_received=lambda c: c.irecv(np.array([None, 1]), 1 - c.rank),
-    objects_gathered_each=lambda c: list(c.allgather_each([np.array([None, None])])),
     empty_of_objects=lambda c: c.symmetric_empty(3, object),
     empty_of_nothing=lambda c: c.symmetric_empty(3, "S0"),
     empty_of_what=lambda c: c.symmetric_empty(3, "what"),

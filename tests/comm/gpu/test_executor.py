@@ -177,9 +177,6 @@ def repeated_calls(comm, n):
     def all_kinds():
         for kind in KINDS:
             called(comm, kind, x)
-        rows = x.view(np.uint8).reshape(comm.size, -1)
-        list(comm.allgather_each([rows]))
-        list(comm.exchange_each([rows], lambda arrived: arrived))
 
     all_kinds()
     comm.barrier()

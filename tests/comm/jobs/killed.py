@@ -45,28 +45,11 @@ def broadcast(comm, x):
     return comm.broadcast(x, comm.size - 1), comm.size
 
 
-def gathered_each(comm, x):
-    """Three arrays in turn; `x` is the second."""
-    others = [np.full_like(x, comm.rank + 1) for _ in range(2)]
-    second = [array.copy() for array in comm.allgather_each([others[0], x, others[1]])][1]
-    return second[comm.chunk(x.size, comm.size - 1)], comm.size
+def allgather(comm, x):
+    return comm.allgather(x)[comm.chunk(x.size, comm.size - 1)], comm.size
 
 
-def exchanged_each(comm, x):
-    owned = [np.empty_like(x) for _ in range(3)]
-
-    def own(rows):
-        array = owned.pop()
-        array[comm.chunk(x.size)] = rows.sum(0)
-        return array
-
-    arrays = [array.reshape(comm.size, -1) for array in (x, x.copy(), x.copy())]
-    return [array.copy() for array in comm.exchange_each(arrays, own)][2], comm.size * (
-        comm.size + 1
-    ) // 2
-
-
-CALLS = [allreduce, alltoall, broadcast, gathered_each, exchanged_each]
+CALLS = [allreduce, alltoall, broadcast, allgather]
 
 
 def repeated(comm, call, x, until_s=0.0):

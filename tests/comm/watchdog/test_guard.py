@@ -81,28 +81,16 @@ def test_after_a_call_that_ended_half_way_there_are_no_more(monkeypatch):
     threads.run(2, program)
 
 
-def test_an_interruption_between_arrays_closes_the_guard_but_a_program_error_does_not(monkeypatch):
+def test_an_interruption_of_a_gather_closes_the_guard(monkeypatch):
     monkeypatch.setenv("HPCAI_NODE", "0")
 
-    def arrays(comm):
-        yield np.ones(50)
-        raise KeyError("mine")
-
     def program(comm):
-        for several in (
-            lambda: comm.allgather_each(arrays(comm)),
-            lambda: comm.exchange_each([np.ones((2, 9))] * 2, {}.__getitem__),
-        ):
-            with pytest.raises((KeyError, TypeError)):
-                list(several())
-            assert comm.allreduce(np.ones(3))[0] == 2
-
         def late(*arguments):
             raise Late
 
         comm.transport.send = late
         with pytest.raises(Late):
-            list(comm.allgather_each([np.ones(50)] * 3))
+            comm.allgather(np.ones(50))
         with pytest.raises(UsageError, match="barrier after Late; that ended allgather half-way"):
             comm.barrier()
 

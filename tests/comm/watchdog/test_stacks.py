@@ -69,9 +69,7 @@ def test_a_thread_in_no_call():
     assert stacks.current(standing(MAIN, (COMMUNICATOR, "allreduce", None)), []) is None
 
 
-@pytest.mark.parametrize(
-    "kind", ["allreduce", "barrier", "split", "split_by_node", "leave", "allgather_each"]
-)
+@pytest.mark.parametrize("kind", ["allreduce", "barrier", "split", "split_by_node", "leave"])
 def test_a_collective_is_named_as_its_program_called_it(kind):
     outer = comm()
     call = stacks.current(

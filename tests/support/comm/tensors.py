@@ -14,7 +14,6 @@ IN_PLACE = {
     "iallreduce": lambda comm, x: comm.iallreduce(x, "prod").wait(),
     "broadcast": lambda comm, x, **out: comm.broadcast(x, 1, **out),
     "allgather": lambda comm, x: comm.allgather(x),
-    "allgather_each": lambda comm, x: next(comm.allgather_each([x])),
     "alltoall": lambda comm, x, **out: comm.alltoall(x, **out),
     "send": lambda comm, x: exchange(comm, comm.send, x, x),
 }

@@ -41,7 +41,6 @@ if TYPE_CHECKING:
 MESSAGE_BYTES = 1 << 30
 """The longest library call. Longer arrays are cut, since Open MPI rejects counts from 2**31 on."""
 
-INLINE_BYTES = tree.INLINE_BYTES
 EXCHANGE_TAG = tree.LANE
 
 IDLE_REQUESTS = 1024
