@@ -89,7 +89,7 @@ LIBRARIES = {
     "pynvml": {"monitor/nvidia.py"},
     "matplotlib": {
         "bench/plot.py",
-        "tools/predict/confusion.py",
+        "common/plots.py",
         "tools/report/chart.py",
         "train/reporting/curve.py",
         "train/reporting/field_plot.py",

@@ -12,8 +12,7 @@ from typing import Any
 from hpcai.bench.kinds import KINDS
 from hpcai.bench.results import BenchResults, CollectiveDuel, SideTime
 from hpcai.bench.verdict import BenchVerdict
-from hpcai.common.text import format_size, one_line
-from hpcai.errors import UsageError
+from hpcai.common.text import format_size
 
 COLORS = {"hpcai": "tab:blue", "MPI": "tab:orange"}
 KIND_MARKERS = "osD^v"
@@ -22,15 +21,6 @@ MAX_COLUMNS = 4
 PANEL_INCHES = (3.8, 3.2)
 TITLE_CHARACTERS = 42
 """Of a line of the title, for each column of panels."""
-
-
-def require_matplotlib() -> None:
-    """Raise UsageError if matplotlib cannot be imported, so that no measurement is lost to that."""
-    try:
-        import matplotlib.figure  # noqa: F401
-    except ImportError as error:
-        advice = "pip install matplotlib, or leave out --plot"
-        raise UsageError(f"--plot needs matplotlib ({one_line(error)}): {advice}") from None
 
 
 def draw(results: BenchResults, verdict: BenchVerdict, path: Path) -> None:

@@ -22,6 +22,7 @@ from hpcai.comm.base import votes
 from hpcai.comm.base.protocols import is_encrypted
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import visible_gpus
+from hpcai.common import plots
 from hpcai.common.output import ignoring_write_errors
 from hpcai.common.text import counted
 from hpcai.doctor import fabric
@@ -43,7 +44,7 @@ def compare(comm: Communicator, options: BenchOptions) -> BenchResults:
             "HPCAI_ENCRYPT",
         )
     if options.plot is not None:
-        comm.on_root(plot.require_matplotlib)
+        comm.on_root(plots.require_matplotlib)
     mpi = SiteMpi(comm, _array_library(comm, options))
     survey = HostSurvey(comm, mpi)
     results = BenchResults(survey.describe(), options)

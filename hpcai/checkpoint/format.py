@@ -23,11 +23,10 @@ from hpcai.checkpoint import boxes, consistency, shards, storage
 from hpcai.checkpoint import manifest as manifests
 from hpcai.checkpoint.boxes import ArrayPart
 from hpcai.checkpoint.contents import KINDS, ArraySpan, FlatLayout, Kind, Manifest, Shard, spans_of
-from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.naming import MANIFEST
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.shards import StoredRun, checksum, name_and_copy
-from hpcai.checkpoint.storage import Readable, Store
+from hpcai.checkpoint.storage import Readable
 from hpcai.checkpoint.streams import Destination, Destinations, blocks_of
 from hpcai.common import arena, cells, progress
 from hpcai.common.arena import merge_slices
@@ -447,18 +446,6 @@ def read_error(path: str, error: OSError) -> CheckpointError:
     return UnreadableCheckpoint(f"checkpoint {path} cannot be read: {error}")
 
 
-def is_complete(place: Store, name: str) -> bool:
-    """Return whether there is a checkpoint of this format whose shards have the right length.
-
-    Their bytes are not checked. Raises: UnreadableCheckpoint.
-    """
-    try:
-        open_checkpoint(place, name)
-    except BrokenCheckpoint:
-        return False
-    return True
-
-
 def digest(path: str) -> str:
     """Return the checksum of a checkpoint's manifest; empty if it cannot be read."""
     store, name = storage.locate(path)
@@ -532,8 +519,3 @@ def full_layout(where: arena.Layout) -> FlatLayout:
         box = tuple((0, length) for length in slot.shape)
         parts.append(ArrayPart(slot.name, slot.shape, box, slot.start))
     return FlatLayout(where.size, tuple(parts))
-
-
-def list_checkpoints(folder: Path) -> list[Path]:
-    """Return the paths of the checkpoints in a local `folder`, oldest first."""
-    return [folder / name for name in LocalStore(folder).names()]

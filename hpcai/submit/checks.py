@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hpcai.comm import asks_help, rank_failure
-from hpcai.common import program_files, torch_options
+from hpcai.common import plots, program_files, torch_options
 from hpcai.common.commands import COMMANDS, module_of
 from hpcai.common.log import advisory
 from hpcai.common.text import did_you_mean
@@ -30,7 +30,6 @@ from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
 from hpcai.train.planning import resolve
 from hpcai.train.planning.checks import require_ranks
-from hpcai.train.reporting import curve
 from hpcai.train.settings import TrainingSettings
 
 SMALL_BYTES = 256 << 20
@@ -142,7 +141,7 @@ def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
         )
     # The plot is drawn after the training, which is a late time to miss its library.
     if options.plot:
-        curve.require_matplotlib()
+        plots.require_matplotlib()
     dataset = data(options)
     folders = TrainingSettings.of(options).origins.folder.local_folders()
     output_files = [Path(path) for path in (options.metrics_file, options.trace_file) if path]

@@ -237,11 +237,11 @@ def test_bad_arguments(arguments, message, tmp_path, monkeypatch):
 
 
 def test_a_plot_without_matplotlib_is_refused_before_any_output(tmp_path, monkeypatch, capsys):
-    monkeypatch.setitem(sys.modules, "matplotlib.figure", None)
+    monkeypatch.setitem(sys.modules, "matplotlib", None)
     chosen = options.parse(["--plot", str(tmp_path / "plot.png")])
 
     def program(comm):
-        with pytest.raises(UsageError, match="--plot needs matplotlib .*: pip install matplotlib"):
+        with pytest.raises(UsageError, match="needs matplotlib: pip install matplotlib"):
             run.compare(comm, chosen)
 
     threads.run(2, program)

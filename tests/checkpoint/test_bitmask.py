@@ -11,7 +11,7 @@ from hpcai.checkpoint.image import ShardImage
 from hpcai.checkpoint.shards import checksum
 from hpcai.common.xp import bfloat16
 from hpcai.errors import CheckpointError
-from hpcai.train.checkpoints import resume
+from tests.support.checkpoint.listing import newest_checkpoint
 from tests.support.train.loop import final, options, train
 from tests.train.mutations import sealed, text_of
 
@@ -97,7 +97,7 @@ def test_a_pruned_run_has_smaller_checkpoints_with_the_same_content(both):
 
 def test_the_file_is_one_of_safetensors(both):
     load = pytest.importorskip("safetensors.numpy").load_file
-    (file,) = resume.newest(both / "run").glob("*.safetensors")
+    (file,) = newest_checkpoint(both / "run").glob("*.safetensors")
     tensors = load(file)
     expected = final(both)["params"]
     nonzero = np.unpackbits(
@@ -112,7 +112,7 @@ def test_the_file_is_one_of_safetensors(both):
 def test_a_run_goes_on_from_either_to_the_same_bits(both, tmp_path, mesh):
     ends = []
     for run in ("run", "dense"):
-        begin = ["--resume", str(resume.newest(both / run))]
+        begin = ["--resume", str(newest_checkpoint(both / run))]
         train(2, options(tmp_path, *FLAGS, *mesh, "--steps", "5", *begin, run=run))
         ends.append(final(tmp_path, run))
     assert all(ends[0][name].tobytes() == array.tobytes() for name, array in ends[1].items())
@@ -120,7 +120,7 @@ def test_a_run_goes_on_from_either_to_the_same_bits(both, tmp_path, mesh):
 
 def test_a_bitmask_of_other_elements_is_refused(both, tmp_path):
     """All checksums are right, as a forger would make them."""
-    folder = shutil.copytree(resume.newest(both / "run"), tmp_path / "step-000000003")
+    folder = shutil.copytree(newest_checkpoint(both / "run"), tmp_path / "step-000000003")
     fields = json.loads(text_of(folder) + "}")
     shard = fields["shards"][0]
     file = folder / shard["file"]

@@ -34,11 +34,11 @@ from hpcai.common.arena import merge_slices
 from hpcai.errors import CheckpointError
 from hpcai.run import saving
 from hpcai.run.folder import RunFolder
-from hpcai.train.checkpoints import resume
 from hpcai.train.history import Progress
 from hpcai.train.state import arrays
 from tests.support import owned
 from tests.support.checkpoint.format import SMALL, failing, flipped, started
+from tests.support.checkpoint.listing import list_checkpoints, newest_checkpoint
 from tests.support.train import planned
 from tests.support.train.loop import final, options, train
 from tests.support.train.mesh import text  # noqa: F401
@@ -60,7 +60,7 @@ def every_rank_writes(monkeypatch, clean_environment):
 @pytest.mark.slow
 def test_a_byte_that_changed_anywhere_is_noticed_and_the_older_one_taken(tmp_path, capsys):
     train(2, options(tmp_path, *SMALL, "--steps", "6"))
-    older, newer = format.list_checkpoints(tmp_path / "run" / "checkpoints")
+    older, newer = list_checkpoints(tmp_path / "run" / "checkpoints")
     files = sorted(newer.iterdir())
     assert [file.name for file in files] == [
         "manifest.json",
@@ -92,7 +92,7 @@ def test_a_byte_that_changed_anywhere_is_noticed_and_the_older_one_taken(tmp_pat
 
 def test_all_broken_is_an_error_and_so_is_a_named_one(tmp_path):
     train(2, options(tmp_path, *SMALL, "--steps", "6"))
-    older, newer = format.list_checkpoints(tmp_path / "run" / "checkpoints")
+    older, newer = list_checkpoints(tmp_path / "run" / "checkpoints")
     (newer / "shard-00001-of-00002.safetensors").unlink()
     with pytest.raises(
         CheckpointError,
@@ -108,7 +108,7 @@ def test_all_broken_is_an_error_and_so_is_a_named_one(tmp_path):
 
 def test_a_newer_versions_checkpoint_is_named_and_neither_skipped_nor_moved(tmp_path):
     train(1, options(tmp_path, *SMALL, "--steps", "6"))
-    older, newer = format.list_checkpoints(tmp_path / "run" / "checkpoints")
+    older, newer = list_checkpoints(tmp_path / "run" / "checkpoints")
     (newer / "manifest.json").write_text('{"format": 99, "unlike": "today\'s"}')
     for use in (
         lambda: train(2, options(tmp_path, *SMALL, "--resume", "auto")),
@@ -120,7 +120,7 @@ def test_a_newer_versions_checkpoint_is_named_and_neither_skipped_nor_moved(tmp_
             match=r"step-000000006 was written by a newer version of hpcai: .*; update hpcai",
         ):
             use()
-    assert format.list_checkpoints(tmp_path / "run" / "checkpoints") == [older, newer]
+    assert list_checkpoints(tmp_path / "run" / "checkpoints") == [older, newer]
     train(2, options(tmp_path, *SMALL, "--resume", str(older), "--steps", "6"))
     assert (tmp_path / "run" / "checkpoints" / "previous-1" / newer.name).is_dir()
 
@@ -128,19 +128,19 @@ def test_a_newer_versions_checkpoint_is_named_and_neither_skipped_nor_moved(tmp_
 def test_a_run_that_left_out_a_broken_checkpoint_ends_where_it_would_have(tmp_path, capsys):
     train(2, options(tmp_path, *SMALL, "--steps", "9", run="one"))
     train(2, options(tmp_path, *SMALL, "--steps", "6", run="two"))
-    os.truncate(resume.newest(tmp_path / "two") / "shard-00001-of-00002.safetensors", 100)
+    os.truncate(newest_checkpoint(tmp_path / "two") / "shard-00001-of-00002.safetensors", 100)
     train(2, options(tmp_path, *SMALL, "--steps", "9", "--resume", "auto", run="two"))
     assert "is cut short; it is skipped" in capsys.readouterr().err
     for name, array in final(tmp_path, "one").items():
         assert final(tmp_path, "two")[name].tobytes() == array.tobytes(), name
-    assert len(format.list_checkpoints(tmp_path / "two" / "checkpoints")) == 2
+    assert len(list_checkpoints(tmp_path / "two" / "checkpoints")) == 2
 
 
 def test_shards_are_safetensors_that_divide_replicated_arrays(tmp_path):
     from safetensors.numpy import load_file
 
     train(3, options(tmp_path, "--hidden", "16", "--steps", "3"))
-    path = resume.newest(tmp_path / "run")
+    path = newest_checkpoint(tmp_path / "run")
     actual = {}
     for file in path.glob("*.safetensors"):
         for key, array in load_file(file).items():
@@ -251,7 +251,7 @@ def test_the_same_mesh_resumes_bit_for_bit_with_all_its_state(tmp_path, text, ca
     ranks, flags = BITWISE[case]
     flags = [*text, "--dtype", "f32", *flags.split()]
     train(ranks, options(tmp_path, *flags, run="one"))
-    cut = format.read(resume.newest(tmp_path / "one"))[1].meta["cut"]
+    cut = format.read(newest_checkpoint(tmp_path / "one"))[1].meta["cut"]
     spans = [slice(*span) for span in cut] if cut else []
     with monkeypatch.context() as same:  # both runs cut alike, however long layers take here
         same.setattr(stages, "balanced_cut", lambda *arguments: spans)
@@ -309,7 +309,7 @@ def test_residuals_are_restored_on_another_mesh(tmp_path, text):  # noqa: F811
         whole = arena.layout(
             {
                 n: tuple(s)
-                for n, s in format.read(resume.newest(tmp_path / "run"))[1].meta["identity"][
+                for n, s in format.read(newest_checkpoint(tmp_path / "run"))[1].meta["identity"][
                     "parameters"
                 ]
             }
@@ -411,7 +411,7 @@ def test_at_most_one_is_under_way_and_steps_do_not_wait_for_it(tmp_path, monkeyp
     flags = ["--hidden", "16", "--checkpoint-steps", "1", "--keep-checkpoints", "9"]
     train(2, options(tmp_path, *flags, "--steps", "6"))
     assert Slow.most == 2  # the two ranks'
-    assert len(format.list_checkpoints(tmp_path / "run" / "checkpoints")) == 6
+    assert len(list_checkpoints(tmp_path / "run" / "checkpoints")) == 6
     Slow.go.clear()
 
     def program(comm):
@@ -444,7 +444,7 @@ def test_a_write_that_fails_is_one_warning_and_the_next_interval_tries_again(
     assert "the last good checkpoint is" in warnings_printed[0]
     assert "step-000000003" in warnings_printed[1]
     assert [path.name for path in (tmp_path / "run" / "checkpoints").glob(".*")] == [".lock"]
-    assert [path.name for path in format.list_checkpoints(tmp_path / "run" / "checkpoints")] == [
+    assert [path.name for path in list_checkpoints(tmp_path / "run" / "checkpoints")] == [
         "step-000000003",
         "step-000000012",
     ]

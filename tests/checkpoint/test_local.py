@@ -17,9 +17,9 @@ import pytest
 from hpcai.checkpoint import finding, format, local, manifest, naming, storage
 from hpcai.checkpoint.local import LocalStore
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.train.checkpoints import resume
 from hpcai.train.loop import fit
 from tests.support.checkpoint.format import SMALL, started
+from tests.support.checkpoint.listing import newest_checkpoint
 from tests.support.nodes import on_nodes
 from tests.support.train.loop import options, train
 from tests.train import mutations
@@ -443,7 +443,7 @@ def test_the_command_ends_in_one_line_for_a_manifest_that_is_a_fifo(twice, tmp_p
     assert done.returncode == 1
     assert "manifest.json is not a regular file" in done.stderr
     assert "Traceback" not in done.stderr
-    assert resume.newest(tmp_path / "run") == newer
+    assert newest_checkpoint(tmp_path / "run") == newer
 
 
 def test_every_change_is_synced_and_leaves_nothing_open_or_hidden(tmp_path, monkeypatch):

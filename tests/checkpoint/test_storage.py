@@ -17,8 +17,8 @@ from hpcai.comm import threads
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.tools.registry import changes
 from hpcai.tools.registry.folder import Registry
-from hpcai.train.checkpoints import resume
 from hpcai.train.options import parser
+from tests.support.checkpoint.listing import newest_checkpoint
 from tests.support.registry.checkpoints import checkpoint
 from tests.support.train.loop import final, options, train
 
@@ -338,7 +338,7 @@ def test_a_run_on_a_url_goes_on_bit_for_bit_and_its_bytes_are_those_of_a_folder(
             tmp_path, *flags[:-2], "--steps", "12", "--mesh", "dp=2", "--resume", url, run="three"
         ),
     )
-    assert resume.newest(tmp_path / "three").name == "step-000000012"
+    assert newest_checkpoint(tmp_path / "three").name == "step-000000012"
 
 
 def test_a_fresh_run_does_not_mix_with_what_a_url_has(tmp_path):

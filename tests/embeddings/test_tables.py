@@ -7,11 +7,12 @@ import pytest
 
 import hpcai
 from hpcai import Embeddings, optim
-from hpcai.checkpoint import format, shards
+from hpcai.checkpoint import shards
 from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
 from hpcai.comm.calls import message
 from hpcai.errors import CheckpointError, NonFiniteError, UsageError
+from tests.support.checkpoint.listing import list_checkpoints
 
 SHAPES = {"user": (101, 3), "item": (37, 5), "tiny": (2, 1)}
 LR = 0.05
@@ -224,7 +225,7 @@ def test_a_run_resumes_on_other_ranks(ranks, tmp_path, monkeypatch):
     for size, steps in zip(ranks, (4, 8, 12), strict=True):
         result = threads.run(size, program, steps)[0]
     assert distance(result, plain_adam(12)) < 1e-10
-    older, newest = format.list_checkpoints(tmp_path / "checkpoints")
+    older, newest = list_checkpoints(tmp_path / "checkpoints")
     assert (older.name, newest.name) == ("step-000000008", "step-000000012")
     assert distance(hpcai.load(tmp_path).parameters, result) == 0
 
@@ -260,7 +261,7 @@ def test_damage_that_one_rank_sees_makes_all_take_the_older_checkpoint(
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
     threads.run(2, save_steps, tmp_path, 3, 6)
     for path, expected in zip(
-        format.list_checkpoints(tmp_path / "checkpoints")[::-1], (3, None), strict=True
+        list_checkpoints(tmp_path / "checkpoints")[::-1], (3, None), strict=True
     ):
         shard = path / "shard-00001-of-00002.safetensors"
         shard.write_bytes(shard.read_bytes()[:-1] + b"\x55")
@@ -275,7 +276,7 @@ def test_a_new_run_sets_the_checkpoints_of_an_earlier_run_aside(tmp_path):
     threads.run(2, save_steps, tmp_path, 5, 6)
     threads.run(2, save_steps, tmp_path, 2, 2)
     assert restored_step(threads.alone(), tmp_path) == 2
-    assert len(format.list_checkpoints(tmp_path / "checkpoints/previous-1")) == 2
+    assert len(list_checkpoints(tmp_path / "checkpoints/previous-1")) == 2
 
 
 def test_a_full_disk_on_one_rank_is_an_error_on_all_and_keeps_the_last_checkpoint(

@@ -7,10 +7,10 @@ import pytest
 
 from hpcai.checkpoint import format
 from hpcai.comm import threads
-from hpcai.train.checkpoints import resume
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
 from tests.support import owned
+from tests.support.checkpoint.listing import newest_checkpoint
 from tests.support.parallel.parity import MODEL
 
 pytestmark = [pytest.mark.mpi, pytest.mark.usefixtures("clean_environment")]
@@ -70,7 +70,7 @@ def test_a_mesh_of_processes_trains_the_model_of_one(folder, comm, case):
 
     def differences():
         reference, all_ = (
-            format.read(resume.newest(folder / run))[1].arrays for run in ("alone0", "mesh")
+            format.read(newest_checkpoint(folder / run))[1].arrays for run in ("alone0", "mesh")
         )
         return {name: float(np.abs(all_[name] - array).max()) for name, array in reference.items()}
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from hpcai.submit import logs, schedulers
-from hpcai.train.checkpoints import resume
 from tests.submit.fake_pbs import Server
+from tests.support.checkpoint.listing import newest_checkpoint
 from tests.support.command import (
     INTEL_MPI,
     MPIRUN,
@@ -317,13 +317,13 @@ def test_training_goes_on_after_the_warning_and_leaves_a_checkpoint_at_qdel(
     wait_for(lambda: trains(folder), lambda: log.read_text())
     subprocess.run(["qsig", "-s", "URG", "1"], check=True)
     assert exit_status(pbs, "1") == 85, log.read_text()
-    first = int(resume.newest(folder).name.split("-")[1])
+    first = int(newest_checkpoint(folder).name.split("-")[1])
     wait_in(log, f"continuing after step {first:,}")
     wait_for(lambda: (folder / "metrics.jsonl").read_text().count("\n") > first + 5, "more steps")
     subprocess.run(["qdel", "2"], check=True)
     assert exit_status(pbs, "2") == TERMINATED
     assert log.with_suffix(".status").read_text().endswith(" 85\n"), log.read_text()
-    assert int(resume.newest(folder).name.split("-")[1]) > first
+    assert int(newest_checkpoint(folder).name.split("-")[1]) > first
     assert pbs.jobs() == ["1", "2"]
     assert log.read_text().count(f"hpcai: {launcher} ") == 2
     assert log.read_text().count("continuing after step") == 1  # by rank 0 of one world

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import pytest
 
 from hpcai.submit import allocation
-from hpcai.train.checkpoints import resume
+from tests.support.checkpoint.listing import newest_checkpoint
 from tests.support.command import MPIRUN, OPEN_MPI, console_script, environment
 from tests.support.project.main import MODEL, add_checkout
 from tests.support.submit import solver
@@ -89,7 +89,7 @@ class Run:
         self.wait(lambda: f"epoch {epoch:>3}/" in self.log(), "an epoch")
 
     def step(self, folder=None):
-        return int(resume.newest(folder or self.folder).name.split("-")[1])
+        return int(newest_checkpoint(folder or self.folder).name.split("-")[1])
 
     def finish(self, limit=120):
         """After the strike: bound the run, start it again instead of in two minutes, and see it

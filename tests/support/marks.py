@@ -16,7 +16,7 @@ from hpcai.optim.optimizers import Optimizer
 from hpcai.strategies.parameter_server.ledger import BatchPart, Ledger
 from hpcai.strategies.parameter_server.worker import ParameterWorker
 from hpcai.train.builders import parts
-from hpcai.train.checkpoints import resume
+from tests.support.checkpoint.listing import newest_checkpoint
 
 FLAGS = ("--model", "softmax", "--dtype", "f64")
 """Options under which parameters can hold such sums and the loss stays finite."""
@@ -67,7 +67,7 @@ def wrong(folder, run, steps):
     ]
     if [step for step, _ in cut] != list(range(steps)):
         return f"the steps were made in {sorted(lines)}"
-    params = format.read(resume.newest(run))[1].arrays["params"]
+    params = format.read(newest_checkpoint(run))[1].arrays["params"]
     expected = sum(mark(BatchPart(step, part)) for step, parts in cut for part in range(parts))
     off = np.flatnonzero(params != expected)
     return (

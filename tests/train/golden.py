@@ -23,9 +23,9 @@ import threadpoolctl
 from hpcai.checkpoint import format
 from hpcai.comm import threads
 from hpcai.ops import blas, native
-from hpcai.train.checkpoints import resume
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
+from tests.support.checkpoint.listing import newest_checkpoint
 
 RECORD = Path(__file__).with_name("golden.json")
 TEXT = b"What stays the same is not to be noticed; what changes is to be found at once.\n" * 60
@@ -85,7 +85,7 @@ def outcome(ranks: int, flags: str, folder: Path) -> dict[str, Any]:
     )
     with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
         threads.run(ranks, lambda comm: fit(options, comm))
-    newest = resume.newest(folder / "run")
+    newest = newest_checkpoint(folder / "run")
     assert newest is not None
     arrays = format.read(newest)[1].arrays
     digest = hashlib.sha256()

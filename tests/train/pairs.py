@@ -22,9 +22,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hpcai.comm import threads
-from hpcai.train.checkpoints import resume
 from hpcai.train.loop import fit
 from hpcai.train.options.parser import parse
+from tests.support.checkpoint.listing import newest_checkpoint
 from tests.support.command import MPIRUN, children, environment
 
 LIMIT_S = 150
@@ -190,7 +190,7 @@ def judged_files(run, elsewhere):
     steps = [json.loads(line)["step"] for line in (run / "metrics.jsonl").read_text().splitlines()]
     if steps and steps != list(range(steps[0], STEPS + 1)):
         return f"metrics of steps {steps}"
-    newest = resume.newest(run)
+    newest = newest_checkpoint(run)
     return (
         ""
         if elsewhere or (newest and newest.name == f"step-{STEPS:09d}")

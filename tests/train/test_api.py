@@ -697,7 +697,7 @@ def test_a_missing_package_is_named_with_what_needs_it(tmp_path, monkeypatch):
     with pytest.raises(UsageError, match="pip install safetensors, or save to FILE"):
         run.save(tmp_path / "model.safetensors")
     refusals = [
-        ({"plot": True}, "--plot needs matplotlib"),
+        ({"plot": True}, "needs matplotlib.*leave out --plot"),
         ({"tensorboard": True}, "--tensorboard needs tensorboardX"),
         (
             {"metrics_textfile": tmp_path / "run.prom"},

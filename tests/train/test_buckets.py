@@ -15,8 +15,9 @@ from hpcai.comm.launch import placement
 from hpcai.comm.watchdog.background import Background
 from hpcai.data import sources
 from hpcai.train import buckets
-from hpcai.train.checkpoints import contents, resume
+from hpcai.train.checkpoints import contents
 from hpcai.train.step import train_step
+from tests.support.checkpoint.listing import newest_checkpoint
 from tests.support.train import planned
 from tests.support.train.loop import final, options, train
 from tests.support.train.planned import new_replica
@@ -45,7 +46,7 @@ def replica_of(chosen):
 
 
 def recorded(tmp_path, run="run"):
-    return format.read(resume.newest(tmp_path / run))[1].meta["buckets"]
+    return format.read(newest_checkpoint(tmp_path / run))[1].meta["buckets"]
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from hpcai.checkpoint import format
-from hpcai.train.checkpoints import resume
+from tests.support.checkpoint.listing import newest_checkpoint
 from tests.support.command import (
     children,
     descendants,
@@ -71,7 +71,7 @@ def test_reproducible_training_gives_the_same_bits_on_any_number_of_processes(tm
     for ranks in (1, 2, 3, 4, 7):
         code, _, err = run(ranks, *flags, "--run-dir", tmp_path / str(ranks))
         assert code == 0, err
-        arrays = format.read(resume.newest(tmp_path / str(ranks)))[1].arrays
+        arrays = format.read(newest_checkpoint(tmp_path / str(ranks)))[1].arrays
         parameters.append({name: array.tobytes() for name, array in arrays.items()})
     assert all(other == parameters[0] for other in parameters)
 
@@ -160,7 +160,7 @@ def disturbed(tmp_path, strike, *flags):
         tmp_path / "run",
         *flags,
     )
-    wait_for(lambda: resume.newest(tmp_path / "run"))
+    wait_for(lambda: newest_checkpoint(tmp_path / "run"))
     strike(process)
     try:
         _, err = process.communicate(timeout=100)  # ranks wait for each other up to 300 s
@@ -189,12 +189,12 @@ def test_a_killed_rank_ends_the_job_and_the_run_goes_on_bitwise(tmp_path, victim
     code, _ = disturbed(tmp_path, strike, *more)
     assert code != 0
     wait_for(lambda: names_in_memory() <= before)  # others have names there for moments
-    step = int(resume.newest(tmp_path / "run").name.split("-")[1])
+    step = int(newest_checkpoint(tmp_path / "run").name.split("-")[1])
     flags = ["--steps", step + 60, "--checkpoint-steps", "20", "--hidden", "64", *more]
     assert run(3, *flags, "--resume", "auto", "--run-dir", tmp_path / "run")[0] == 0
     assert run(3, *flags, "--run-dir", tmp_path / "whole")[0] == 0
     (resumed, whole) = (
-        format.read(resume.newest(tmp_path / name))[1].arrays for name in ("run", "whole")
+        format.read(newest_checkpoint(tmp_path / name))[1].arrays for name in ("run", "whole")
     )
     assert resumed.keys() == whole.keys()
     assert all(resumed[name].tobytes() == whole[name].tobytes() for name in whole)
@@ -216,7 +216,7 @@ def test_a_signal_to_one_rank_makes_all_write_a_checkpoint_and_leave(
         tmp_path, lambda process: os.kill(sorted(children(process))[1], number), *flags
     )
     assert code == expected_code, err
-    step = int(resume.newest(tmp_path / "run").name.split("-")[1])
+    step = int(newest_checkpoint(tmp_path / "run").name.split("-")[1])
     assert f"a checkpoint at step {step:,}." in err
     assert "Traceback" not in err
 

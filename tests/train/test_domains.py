@@ -6,7 +6,7 @@ import signal
 import numpy as np
 import pytest
 
-from hpcai.train.checkpoints import resume
+from tests.support.checkpoint.listing import newest_checkpoint
 from tests.support.command import end, needs_mpirun, run, start, wait_for
 
 pytestmark = [pytest.mark.slow, needs_mpirun, pytest.mark.usefixtures("clean_environment")]
@@ -30,7 +30,7 @@ def test_it_learns_as_on_one_rank_and_resumes_after_a_kill(tmp_path):
     assert losses(whole)[-1] < losses(whole)[0] / 4
 
     with start(8, *compressed, killed, **LAYOUT) as process:
-        wait_for(lambda: resume.newest(killed))
+        wait_for(lambda: newest_checkpoint(killed))
         end(process)
     assert process.returncode == -signal.SIGKILL
     code, _, errors = run(8, *compressed, killed, **LAYOUT)

@@ -6,13 +6,14 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.checkpoint import format, naming, storage
+from hpcai.checkpoint import naming, storage
 from hpcai.checkpoint.local import LocalStore
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.train.history import Progress
 from hpcai.train.optional import early_stopping
 from hpcai.train.options import parser
 from hpcai.train.options.options import Options
+from tests.support.checkpoint.listing import list_checkpoints
 from tests.support.train.loop import options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -85,9 +86,7 @@ def test_the_best_checkpoint_stays_and_the_run_ends_early(tmp_path, ranks, capsy
     assert summary["best"]["step"] == at * PER_EPOCH
     assert summary["best"]["value"] == pytest.approx(losses[at - 1])
     assert "2 epochs without a better validation loss" in summary["stopped_early"]
-    kept = [
-        int(path.name[5:]) for path in format.list_checkpoints(tmp_path / "run" / "checkpoints")
-    ]
+    kept = [int(path.name[5:]) for path in list_checkpoints(tmp_path / "run" / "checkpoints")]
     assert kept == [at * PER_EPOCH, epochs * PER_EPOCH]
     assert summary["best"]["checkpoint"].endswith(naming.name_of(at * PER_EPOCH))
     assert hpcai.load(summary["best"]["checkpoint"]).step == at * PER_EPOCH
@@ -230,15 +229,13 @@ def test_a_run_without_checkpoints_between_keeps_its_best(tmp_path):
         "1",
     ]
     summary = train(2, options(tmp_path, *flags))
-    kept = [
-        int(path.name[5:]) for path in format.list_checkpoints(tmp_path / "run" / "checkpoints")
-    ]
+    kept = [int(path.name[5:]) for path in list_checkpoints(tmp_path / "run" / "checkpoints")]
     assert summary["best"]["step"] in kept
     assert kept[-1] == summary["steps"]
 
 
 def kept(folder):
-    return [int(path.name[5:]) for path in format.list_checkpoints(folder / "checkpoints")]
+    return [int(path.name[5:]) for path in list_checkpoints(folder / "checkpoints")]
 
 
 def test_where_the_best_cannot_be_written_the_former_best_stays(tmp_path, monkeypatch, capsys):

@@ -16,8 +16,8 @@ from bench.training.guard import EVERY, Flip, planted, train
 from hpcai.errors import NonFiniteError, SilentCorruption, UsageError
 from hpcai.ops import blas
 from hpcai.run.queue import signals
-from hpcai.train.checkpoints import resume
 from hpcai.train.optional import replay_random
+from tests.support.checkpoint.listing import newest_checkpoint
 from tests.support.train.guard import distance
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
@@ -84,7 +84,7 @@ def test_the_error_names_rank_host_array_and_a_checkpoint_from_before_the_flip(t
 
 def test_the_step_before_a_checkpoint_is_replayed(tmp_path):
     found(Flip("core", 1, 5, 3), run_dir=str(tmp_path), checkpoint_steps=3, guard_every=1000)
-    assert resume.newest(tmp_path).name == "step-000000003"
+    assert newest_checkpoint(tmp_path).name == "step-000000003"
 
 
 def test_state_is_compared_before_the_checkpoint_after_a_signal(tmp_path, monkeypatch):
@@ -94,7 +94,7 @@ def test_state_is_compared_before_the_checkpoint_after_a_signal(tmp_path, monkey
         lambda votes, step, written=True: hpcai.errors.Preempted("", 85) if step == 3 else None,
     )
     assert found(Flip("optimizer", 2, 3, 20), run_dir=str(tmp_path)).ranks == (2,)
-    assert resume.newest(tmp_path) is None
+    assert newest_checkpoint(tmp_path) is None
 
 
 @pytest.mark.parametrize(

@@ -22,12 +22,12 @@ from hpcai.run.queue import signals
 from hpcai.run.saving import Saver
 from hpcai.tools import generate
 from hpcai.tools.inference import decoder
-from hpcai.train.checkpoints import resume
 from hpcai.train.loop import fit
 from hpcai.train.optional import long_steps
 from hpcai.train.optional.long_steps import LongSteps
 from hpcai.train.options import parser
 from tests.support import device
+from tests.support.checkpoint.listing import newest_checkpoint
 from tests.support.command import needs_mpirun, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment", "text")]
@@ -112,7 +112,7 @@ def vote():
 
 def stored():
     """Return all that the newest checkpoint says about the training."""
-    checkpoint = format.read(resume.newest(Path("run")))[1]
+    checkpoint = format.read(newest_checkpoint(Path("run")))[1]
     arrays = {name: array.tobytes() for name, array in checkpoint.arrays.items()}
     return arrays, checkpoint.meta["progress"], checkpoint.meta["counters"]
 
@@ -136,7 +136,7 @@ def signal_each_micro_batch(comm, job, signaled_rank, seed=lambda: None):
         with pytest.raises(Preempted, match="Saved a checkpoint"):
             train(number)
         later_passes = comm.allgather_object(this.passes_at_save)[signaled_rank] - number - 1
-        saved_steps.append((int(resume.newest(Path("run")).name[5:]), later_passes))
+        saved_steps.append((int(newest_checkpoint(Path("run")).name[5:]), later_passes))
         assert (train(), comm.on_root(stored)) == expected, number
     return saved_steps
 
@@ -207,7 +207,7 @@ def test_complete_step_saves_the_step_that_a_signal_would_drop(monkeypatch, flag
     words = f"--hidden 4 --batch 16 --micro-batches 4 --steps {STEPS} --run-dir run".split()
     with pytest.raises(Preempted, match=f"Saved a checkpoint at step {saved}"):
         fit(parser.parse([*words, *flags]), threads.alone())
-    assert resume.newest(Path("run")).name == naming.name_of(saved)
+    assert newest_checkpoint(Path("run")).name == naming.name_of(saved)
 
 
 def test_a_step_on_a_gpu_is_dropped_too(monkeypatch):

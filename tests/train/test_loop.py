@@ -19,13 +19,13 @@ from hpcai.parallel.mesh import Sizes, mesh
 from hpcai.run.queue import signals
 from hpcai.run.saving import Saver
 from hpcai.train.builders.parts import overlaps
-from hpcai.train.checkpoints import resume
 from hpcai.train.history import Progress
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
 from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup.data import broadcast_dataset
 from hpcai.train.step import train_step
+from tests.support.checkpoint.listing import list_checkpoints, newest_checkpoint
 from tests.support.train import planned
 from tests.support.train.loop import after_gradients, final, options, train
 from tests.support.train.planned import new_replica
@@ -424,7 +424,7 @@ def test_only_the_newest_checkpoints_are_kept(tmp_path):
     train(
         1, options(tmp_path, "--steps", "50", "--checkpoint-steps", "10", "--keep-checkpoints", "3")
     )
-    assert [p.name for p in format.list_checkpoints(tmp_path / "run" / "checkpoints")] == [
+    assert [p.name for p in list_checkpoints(tmp_path / "run" / "checkpoints")] == [
         "step-000000040",
         "step-000000046",
         "step-000000050",
@@ -494,7 +494,7 @@ SPOILS = {
 @pytest.mark.parametrize("spoil", SPOILS)
 def test_a_corrupt_checkpoint_is_named(tmp_path, spoil):
     train(1, options(tmp_path, "--steps", "3"))
-    path = resume.newest(tmp_path / "run")
+    path = newest_checkpoint(tmp_path / "run")
     SPOILS[spoil][0](path)
     for how in ("auto", str(path), str(tmp_path / "run")):
         with pytest.raises(CheckpointError, match=SPOILS[spoil][1]) as caught:
@@ -520,9 +520,9 @@ def test_a_checkpoint_of_another_run_is_refused(tmp_path, flags, words):
 def test_a_half_written_checkpoint_does_not_count(tmp_path):
     train(1, options(tmp_path, "--steps", "3"))
     (tmp_path / "run" / "checkpoints" / ".writing-000000009").mkdir()
-    assert resume.newest(tmp_path / "run").name == "step-000000003"
+    assert newest_checkpoint(tmp_path / "run").name == "step-000000003"
     train(1, options(tmp_path, "--steps", "9", "--resume", "auto"))
-    assert resume.newest(tmp_path / "run").name == "step-000000009"
+    assert newest_checkpoint(tmp_path / "run").name == "step-000000009"
 
 
 def test_refusals(tmp_path):

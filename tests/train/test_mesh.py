@@ -19,8 +19,8 @@ from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers import mixed
 from hpcai.strategies.wrappers.mixed import Mixed
 from hpcai.strategies.wrappers.tied import Tied
-from hpcai.train.checkpoints import resume
 from hpcai.train.step import train_step
+from tests.support.checkpoint.listing import newest_checkpoint
 from tests.support.train.loop import final, options, train
 from tests.support.train.mesh import text as text
 from tests.support.train.planned import load, new_replica
@@ -325,7 +325,7 @@ def test_compression_acts_on_the_data_parallel_axis(tmp_path, text, mesh, ranks)
 def test_checkpoints_of_a_mesh_are_those_of_one_process(tmp_path, text):
     train(1, options(tmp_path, *text, run="one"))
     train(4, options(tmp_path, *text, "--mesh", "tp=2,pp=2", "--micro-batches", "2", run="two"))
-    first, two = (format.read(resume.newest(tmp_path / run))[1] for run in ("one", "two"))
+    first, two = (format.read(newest_checkpoint(tmp_path / run))[1] for run in ("one", "two"))
     assert first.arrays.keys() == two.arrays.keys()
     assert first.meta["identity"] == two.meta["identity"]
 
@@ -378,13 +378,13 @@ def test_a_step_whose_gradients_overflow_f16_is_left_out_and_the_scale_is_halved
 ):
     monkeypatch.setattr(mixed, "FIRST_SCALE", 2.0**40)
     summary = train(2, options(tmp_path, *text, "--dtype", "f16", "--steps", "40", "--lr", "1e-2"))
-    meta = format.read(resume.newest(tmp_path / "run"))[1].meta
+    meta = format.read(newest_checkpoint(tmp_path / "run"))[1].meta
     assert meta["loss_scale"][0] < 2.0**30
     assert summary["epoch_losses"][-1] < 5.4
     monkeypatch.setattr(mixed, "GROW_AFTER", 3)
     monkeypatch.setattr(mixed, "FIRST_SCALE", 1.0)
     train(2, options(tmp_path, *text, "--dtype", "f16", run="other"))
-    assert format.read(resume.newest(tmp_path / "other"))[1].meta["loss_scale"] == [4.0, 0]
+    assert format.read(newest_checkpoint(tmp_path / "other"))[1].meta["loss_scale"] == [4.0, 0]
 
 
 def five_steps(chosen, comm, samples):

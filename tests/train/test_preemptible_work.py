@@ -21,7 +21,7 @@ from hpcai.parallel.pipeline import Pipeline
 from hpcai.run.queue import signals
 from hpcai.run.saving import Saver
 from hpcai.train import held_out, preemptible_work
-from hpcai.train.checkpoints import resume
+from tests.support.checkpoint.listing import newest_checkpoint
 from tests.support.command import needs_mpirun, run
 from tests.support.train.loop import final, options, train
 
@@ -83,7 +83,7 @@ class Phases:
             if preempted.exit_code != 85:
                 raise
             return None
-        stored = format.read(resume.newest(Path("run")))[1]
+        stored = format.read(newest_checkpoint(Path("run")))[1]
         best = trained.best and Path(trained.best["checkpoint"]).exists() and trained.best["step"]
         return stored.arrays["params"].tobytes(), stored.meta["progress"], trained.history, best
 
@@ -108,7 +108,7 @@ def signal_each_phase():
         later = phases.seen[number + 1 :]
         assert later.count("evaluating") <= 1, (number, phase, later)
         assert later.count("step") <= (phase not in ("step", "loading")), (number, phase, later)
-        newest = resume.newest(Path("run"))
+        newest = newest_checkpoint(Path("run"))
         assert (int(newest.name[5:]) if newest else 0) == phases.seen.count("step")
         if result is None and phase == "step":  # the resumed job gets a signal too
             phases.run(job, signaled=1)

@@ -11,7 +11,7 @@ import pytest
 
 import hpcai
 from hpcai.comm.transport.mpi.ulfm import RECOVERABLE
-from hpcai.train.checkpoints import resume
+from tests.support.checkpoint.listing import newest_checkpoint
 from tests.support.command import children, end, needs_mpirun, run, start, trains, ulfm, wait_for
 
 SCRIPT = Path(__file__).parents[2] / "examples" / "own_model.py"
@@ -57,7 +57,7 @@ def test_a_killed_script_resumes(tmp_path, then, undisturbed):
     words = [f"{name}={value}" for name, value in COMPRESSED.items()]
     process = start(2, f"run_dir={tmp_path / 'killed'}", "epochs=100000", *words, program=(SCRIPT,))
     try:
-        wait_for(lambda: (tmp_path / "killed").exists() and resume.newest(tmp_path / "killed"))
+        wait_for(lambda: (tmp_path / "killed").exists() and newest_checkpoint(tmp_path / "killed"))
         os.kill(children(process, b"own_model.py")[1], signal.SIGKILL)
         process.communicate(timeout=150)
         assert process.returncode != 0

@@ -23,6 +23,7 @@ from hpcai.run.saving import Saver
 from hpcai.train.history import Progress
 from hpcai.train.options import parser
 from hpcai.train.state import arrays
+from tests.support.checkpoint.listing import list_checkpoints
 from tests.support.tied import end_with_parent
 from tests.support.train import planned
 from tests.support.train.planned import new_replica
@@ -85,7 +86,7 @@ def check(folder, announced):
     """Raise AssertionError unless every checkpoint is whole and none that was announced is missing;
     returns the newest's step.
     """
-    paths = format.list_checkpoints(Path(folder))
+    paths = list_checkpoints(Path(folder))
     steps = []
     for path in paths:
         step, checkpoint = format.read(path)

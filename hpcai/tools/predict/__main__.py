@@ -17,7 +17,7 @@ from time import perf_counter
 from typing import Any, Literal
 
 from hpcai.comm import Communicator, run_main
-from hpcai.common import log
+from hpcai.common import log, plots
 from hpcai.common.arguments import Parser, integer, local_path, require_file
 from hpcai.common.options import REQUIRED, option, positional
 from hpcai.data.dataset import unseen_warnings
@@ -107,7 +107,7 @@ def _check_options(options: PredictOptions) -> PredictOptions:
     Raises: UsageError, DataError.
     """
     if options.plot:
-        confusion.require_matplotlib()
+        plots.require_matplotlib()
     inputs = data_files(options.data, options.data_dir)
     flag_of = {path.resolve(): "--data" for path in inputs}
     outputs = {"--output": options.output, "--summary": options.summary, "--plot": options.plot}

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from hpcai.common import plots
 from hpcai.errors import UsageError
 from hpcai.nn import metrics
 
@@ -50,12 +50,6 @@ def _format_matrix(matrix: list[list[int]], names: list[str]) -> list[str]:
     return metrics.align_rows(rows, 1 + len(names))
 
 
-def require_matplotlib() -> None:
-    """Raise UsageError if matplotlib is missing. Call this before anything is computed."""
-    if find_spec("matplotlib") is None:
-        raise UsageError("--plot needs matplotlib: pip install matplotlib")
-
-
 def plot(summary: dict[str, Any], path: Path) -> None:
     """Write a PNG of the confusion matrix, with each row normalized.
 
@@ -66,18 +60,14 @@ def plot(summary: dict[str, Any], path: Path) -> None:
             f"--plot {path} draws the confusion matrix of up to {metrics.MAX_CONFUSION_CLASSES} "
             "classes, and there is none"
         )
-    import matplotlib
-
-    matplotlib.use("Agg")
-    from matplotlib import pyplot
-
     matrix = np.array(summary["confusion"])
     names = [
         metrics.escape_mathtext(metrics.shorten_name(entry["name"])) for entry in summary["classes"]
     ]
     fractions = matrix / np.maximum(matrix.sum(1, keepdims=True), 1)
     side = min(14.0, 3 + 0.45 * len(names))
-    figure, axes = pyplot.subplots(figsize=(side, side), layout="constrained")
+    figure = plots.new_figure(side, side)
+    axes = figure.subplots()
     axes.imshow(fractions, cmap="Blues", vmin=0, vmax=1)
     axes.set(
         xlabel="predicted",
@@ -93,4 +83,3 @@ def plot(summary: dict[str, Any], path: Path) -> None:
                 color = "white" if fractions[i, j] > 0.5 else "black"
                 axes.text(j, i, f"{count:,}", ha="center", va="center", color=color, fontsize=8)
     figure.savefig(path)
-    pyplot.close(figure)

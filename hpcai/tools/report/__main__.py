@@ -13,10 +13,9 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from importlib.util import find_spec
 from pathlib import Path
 
-from hpcai.common import files
+from hpcai.common import files, plots
 from hpcai.common.arguments import Parser, local_file
 from hpcai.common.options import option, positional
 from hpcai.common.text import one_line
@@ -45,8 +44,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command, and return the exit code."""
     try:
         args = Parser("hpcai.report", __doc__, ReportOptions).parse(arguments)
-        if not args.text and find_spec("matplotlib") is None:
-            raise UsageError("the page needs matplotlib: pip install matplotlib, or pass --text")
+        if not args.text:
+            plots.require_matplotlib(instead="pass --text")
         runs = [reading.read(folder) for folder in reading.folders(args.run)]
         if args.text:
             _print(_render(text, runs))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hpcai.checkpoint import format, naming, privacy
@@ -166,9 +165,3 @@ def restored(replica: Replica, job: Job | None = None) -> Progress | None:
     resumed = comm.on_root(lambda: initial_weights.parent("resume", source))
     progress.parents = [*parents, resumed]
     return progress
-
-
-def newest(folder: Path) -> Path | None:
-    """Return the newest checkpoint of a run's folder; None if there is none."""
-    checkpoints = format.list_checkpoints(folder / "checkpoints")
-    return checkpoints[-1] if checkpoints else None

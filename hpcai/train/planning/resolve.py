@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import Communicator, WorkGroup
-from hpcai.common import log
+from hpcai.common import log, plots
 from hpcai.data.dataset import Dataset
 from hpcai.data.language.token_store import TokenStore
 from hpcai.errors import UsageError
@@ -21,7 +21,7 @@ from hpcai.train.builders import class_weights, device
 from hpcai.train.optional import callbacks
 from hpcai.train.options import compatibility
 from hpcai.train.planning import checks, field_defaults, own_targets, small_table
-from hpcai.train.reporting import curve, outputs, provenance
+from hpcai.train.reporting import outputs, provenance
 from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup import data, data_files, memory_check
 
@@ -181,7 +181,7 @@ def _defaults(settings: TrainingSettings, dataset: Dataset) -> dict[str, Any]:
 def _check_without_data(settings: TrainingSettings) -> None:
     checks.require_ranks(settings)
     if settings.plot:
-        curve.require_matplotlib()
+        plots.require_matplotlib()
 
 
 def prepare(settings: TrainingSettings, opened: Dataset | None = None) -> Dataset:

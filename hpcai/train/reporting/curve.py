@@ -9,8 +9,8 @@ from math import inf, isfinite, nan
 from pathlib import Path
 from typing import Any
 
+from hpcai.common import plots
 from hpcai.data.dataset import Dataset
-from hpcai.errors import UsageError
 from hpcai.monitor.steps import lines
 from hpcai.nn.metrics import escape_mathtext
 
@@ -23,14 +23,6 @@ UNITS = {
 
 DECADE = 10.0
 """Losses that differ by at least this factor are drawn on a logarithmic axis."""
-
-
-def require_matplotlib() -> None:
-    """Raise UsageError if matplotlib is missing, so that --plot fails before training."""
-    from importlib.util import find_spec
-
-    if find_spec("matplotlib") is None:
-        raise UsageError("--plot needs matplotlib: pip install matplotlib")
 
 
 def loss_unit(loss: str, dataset: Dataset) -> str:
@@ -61,10 +53,7 @@ def plot(
         unit: the loss's unit.
         target: the name of the regression target.
     """
-    import matplotlib
-
-    matplotlib.use("Agg")
-    from matplotlib import pyplot, ticker
+    from matplotlib import ticker
 
     test_metrics = {}
     for key in ("test_accuracy", "test_mae", "test_rmse"):
@@ -72,13 +61,9 @@ def plot(
         if any(map(isfinite, values)):
             test_metrics[key] = values
     height_ratios = [3, 2] if test_metrics else [3]
-    figure, panels = pyplot.subplots(
-        len(height_ratios),
-        figsize=(7, 6 if test_metrics else 4),
-        layout="constrained",
-        sharex=True,
-        squeeze=False,
-        height_ratios=height_ratios,
+    figure = plots.new_figure(7, 6 if test_metrics else 4)
+    panels = figure.subplots(
+        len(height_ratios), sharex=True, squeeze=False, height_ratios=height_ratios
     )
     records = map(json.loads, lines(metrics))
     steps = [(record["step"], _number(record["loss"])) for record in records]
@@ -93,7 +78,6 @@ def plot(
     panels[-1, 0].xaxis.set_major_locator(ticker.MaxNLocator(integer=True))
     set_title(panels[0, 0], title)
     figure.savefig(path, dpi=150)
-    pyplot.close(figure)
 
 
 def set_title(axes: Any, title: str) -> None:
@@ -185,12 +169,8 @@ def range_test(
     title: str,
 ) -> None:
     """Write a PNG of a learning-rate range test: losses over rates, and the suggested rate."""
-    import matplotlib
-
-    matplotlib.use("Agg")
-    from matplotlib import pyplot
-
-    figure, axes = pyplot.subplots(figsize=(7, 4), layout="constrained")
+    figure = plots.new_figure(7, 4)
+    axes = figure.subplots()
     axes.plot(rates, losses, color="0.75", linewidth=0.8, label="step")
     axes.plot(rates, smoothed, color="tab:blue", label="smoothed")
     if rate is not None:
@@ -208,4 +188,3 @@ def range_test(
     axes.legend()
     set_title(axes, title)
     figure.savefig(path, dpi=150)
-    pyplot.close(figure)

@@ -10,7 +10,7 @@ from statistics import fmean
 from time import perf_counter
 from typing import Any
 
-from hpcai.common import strict_json
+from hpcai.common import plots, strict_json
 from hpcai.common.text import counted
 from hpcai.parallel import schedules
 from hpcai.parallel.schedules import TimedAction
@@ -109,13 +109,10 @@ def plot(path: Path, timelines: list[list[TimedAction]], title: str) -> None:
 
     A bar shows its micro-batch's number if it is wide enough.
     """
-    import matplotlib
-
-    matplotlib.use("Agg")
-    from matplotlib import pyplot
     from matplotlib.patches import Patch
 
-    figure, axes = pyplot.subplots(figsize=(12, 0.6 + 0.45 * len(timelines)), layout="constrained")
+    figure = plots.new_figure(12, 0.6 + 0.45 * len(timelines))
+    axes = figure.subplots()
     draw(
         axes, timelines, max((timed.end for actions in timelines for timed in actions), default=0.0)
     )
@@ -129,7 +126,6 @@ def plot(path: Path, timelines: list[list[TimedAction]], title: str) -> None:
     axes.set(xlabel="ms", ylabel="rank", yticks=range(len(timelines)))
     curve.set_title(axes, title)
     figure.savefig(path, dpi=130)
-    pyplot.close(figure)
 
 
 def draw(axes: Any, timelines: list[list[TimedAction]], end: float) -> None:

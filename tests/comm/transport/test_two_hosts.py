@@ -14,7 +14,7 @@ from hpcai.comm.algorithms import table
 from hpcai.comm.algorithms.schedule import Call
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.executors import cost_model
-from hpcai.train.checkpoints import resume
+from tests.support.checkpoint.listing import newest_checkpoint
 from tests.support.comm import counter
 from tests.support.comm.two_hosts import SCRIPT, across, namespaces, refused, started
 from tests.support.command import (
@@ -122,7 +122,7 @@ def test_reproducible_training_gives_the_same_bits_across_a_link_as_on_one_rank(
     for per_host in (1, 2):
         across(per_host, *train, "--run-dir", tmp_path / str(per_host))
     first, *others = (
-        format.read(resume.newest(tmp_path / name))[1].arrays for name in ("0", "1", "2")
+        format.read(newest_checkpoint(tmp_path / name))[1].arrays for name in ("0", "1", "2")
     )
     for other in others:
         assert all(array.tobytes() == other[name].tobytes() for name, array in first.items())
@@ -136,7 +136,9 @@ def test_the_lossless_codec_changes_no_bit_of_a_training_across_a_link(tmp_path)
     for setting in settings:
         flags = ("--steps", "5", "--hidden", "1024,768", "--run-dir", tmp_path / setting)
         across(1, "-m", "hpcai.train", *flags, HPCAI_LOSSLESS=setting)
-    first, *others = (format.read(resume.newest(tmp_path / name))[1].arrays for name in settings)
+    first, *others = (
+        format.read(newest_checkpoint(tmp_path / name))[1].arrays for name in settings
+    )
     for other in others:
         assert all(array.tobytes() == other[name].tobytes() for name, array in first.items())
 
@@ -161,7 +163,9 @@ def struck(tmp_path, epochs, stall_s=4, **how):
     ]
     process = started(1, "-m", "hpcai.train", *flags, LIMIT_S="280", STRIKE=str(sign), **how)
     wait_for(
-        lambda: process.poll() is not None or (run_folder.exists() and resume.newest(run_folder))
+        lambda: (
+            process.poll() is not None or (run_folder.exists() and newest_checkpoint(run_folder))
+        )
     )
     sign.touch()
     try:
@@ -175,7 +179,7 @@ def struck(tmp_path, epochs, stall_s=4, **how):
 def test_a_link_that_comes_back_costs_the_time_it_was_away(tmp_path):
     code, err = struck(tmp_path, 20, stall_s=60, CUT_S="2")
     assert code == 0, err
-    assert resume.newest(tmp_path / "run").name == "step-000000240"
+    assert newest_checkpoint(tmp_path / "run").name == "step-000000240"
 
 
 def test_a_link_that_stays_cut_ends_the_job_and_names_the_missing_ranks(tmp_path):
@@ -191,7 +195,7 @@ def test_a_lost_host_ends_the_job_and_the_run_goes_on_elsewhere(tmp_path):
     are there (slurm/).
     """
     struck(tmp_path, 5000, KILL="1")
-    step = int(resume.newest(tmp_path / "run").name.split("-")[1])
+    step = int(newest_checkpoint(tmp_path / "run").name.split("-")[1])
     flags = [
         "--hidden",
         "64",
@@ -204,7 +208,7 @@ def test_a_lost_host_ends_the_job_and_the_run_goes_on_elsewhere(tmp_path):
     ]
     code, _, err = run(2, "--checkpoint-steps", "0", *flags)
     assert code == 0, err
-    assert int(resume.newest(tmp_path / "run").name.split("-")[1]) == step + 5
+    assert int(newest_checkpoint(tmp_path / "run").name.split("-")[1]) == step + 5
 
 
 WAITING = """

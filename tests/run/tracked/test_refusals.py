@@ -12,6 +12,7 @@ from hpcai.checkpoint import format
 from hpcai.comm import threads
 from hpcai.common.xp import bfloat16
 from hpcai.errors import CheckpointError, UsageError
+from tests.support.checkpoint.listing import list_checkpoints
 from tests.support.run.helpers import no_step, opened, refusal, tracking, train
 from tests.support.run.ranks import on_ranks
 from tests.support.run.resume import ReplayBuffer
@@ -121,9 +122,7 @@ def test_state_that_goes_wrong_in_a_step_is_not_committed(tmp_path, new, words):
                 x.append(new(comm) if step else 0)
 
     assert words in refusal(2, program)
-    assert all(
-        path.name.endswith("1") for path in format.list_checkpoints(tmp_path / "checkpoints")
-    )
+    assert all(path.name.endswith("1") for path in list_checkpoints(tmp_path / "checkpoints"))
 
 
 def saved(comm):
@@ -235,7 +234,7 @@ def test_readers_of_models_refuse_tracked_state_by_name(tmp_path):
     y = np.arange(40) % 2
     readers = [
         lambda: hpcai.load(tmp_path / "run"),
-        lambda: format.read(format.list_checkpoints(tmp_path / "run/checkpoints")[0]),
+        lambda: format.read(list_checkpoints(tmp_path / "run/checkpoints")[0]),
         lambda: hpcai.predictions(tmp_path / "run", x),
         lambda: hpcai.fit(
             "mlp", (x, y), comm=threads.alone(), epochs=1, weights=str(tmp_path / "run")

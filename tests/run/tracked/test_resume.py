@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.checkpoint import format
 from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
 from hpcai.run.tracked import reading
+from tests.support.checkpoint.listing import list_checkpoints
 from tests.support.run.helpers import assert_same, no_step, opened, refusal, tracking, train
 from tests.support.run.resume import (
     comparable,
@@ -237,7 +237,7 @@ def test_a_damaged_checkpoint_is_skipped_as_a_whole_although_its_first_name_is_i
         state["b"] += 0.123
 
     train(tmp_path, 2, make, step, 2, checkpoint_steps=1)
-    (shard,) = format.list_checkpoints(tmp_path / "checkpoints")[-1].glob("shard-*")
+    (shard,) = list_checkpoints(tmp_path / "checkpoints")[-1].glob("shard-*")
     shard.write_bytes(shard.read_bytes().replace(np.float64(0.246).tobytes(), bytes(8), 1))
     for state in train(tmp_path, 4, make, no_step, 1):
         assert (state["a"][0], state["b"][0]) == (1, 0.123)

@@ -10,9 +10,9 @@ from hpcai.comm import threads
 from hpcai.data import sources
 from hpcai.errors import CheckpointError, NonFiniteError, UsageError
 from hpcai.train.api import load
-from hpcai.train.checkpoints import resume
 from hpcai.train.setup.data import broadcast_dataset
 from hpcai.train.step import train_step
+from tests.support.checkpoint.listing import newest_checkpoint
 from tests.support.strategies.pruned import text  # noqa: F401  a fixture
 from tests.support.train.loop import options, train
 from tests.support.train.planned import new_replica
@@ -69,7 +69,7 @@ def test_ranges_are_the_same_bits_on_all_ranks(tmp_path, flags):
 
 
 def state(folder):
-    checkpoint = format.read(resume.newest(folder))[1]
+    checkpoint = format.read(newest_checkpoint(folder))[1]
     return {name: x.tobytes() for name, x in checkpoint.arrays.items()}, checkpoint.meta[
         "strategy"
     ].get("ranges")

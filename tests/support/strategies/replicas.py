@@ -4,12 +4,12 @@ import pytest
 
 from hpcai.checkpoint import format, storage
 from hpcai.errors import UsageError
-from hpcai.train.checkpoints import resume
 from hpcai.train.options import parser
+from tests.support.checkpoint.listing import newest_checkpoint
 
 
 def opened(folder):
-    path = resume.newest(folder)
+    path = newest_checkpoint(folder)
     return format.open_checkpoint(*storage.locate(str(path)))
 
 

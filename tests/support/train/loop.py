@@ -3,9 +3,9 @@
 from hpcai.checkpoint import format
 from hpcai.comm import threads
 from hpcai.nn import layers
-from hpcai.train.checkpoints import resume
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
+from tests.support.checkpoint.listing import newest_checkpoint
 
 
 def options(tmp_path, *flags, run="run"):
@@ -17,7 +17,7 @@ def train(ranks, chosen):
 
 
 def final(tmp_path, run="run"):
-    return format.read(resume.newest(tmp_path / run))[1].arrays
+    return format.read(newest_checkpoint(tmp_path / run))[1].arrays
 
 
 def after_gradients(monkeypatch, hook):

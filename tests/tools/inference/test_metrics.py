@@ -316,12 +316,10 @@ def test_metrics_survive_a_checkpoint(tmp_path):
 
 @pytest.mark.parametrize("data", [mine.points, quantities])
 def test_the_plot_has_a_panel_for_the_test_metric_with_units(tmp_path, monkeypatch, data):
-    matplotlib = pytest.importorskip("matplotlib")
-    matplotlib.use("Agg")
-    from matplotlib import pyplot
+    figures = pytest.importorskip("matplotlib.figure")
 
     drawn = []
-    monkeypatch.setattr(pyplot, "close", drawn.append)
+    monkeypatch.setattr(figures.Figure, "savefig", lambda figure, *_, **__: drawn.append(figure))
     trained(tmp_path, data=data, plot=True)
     top, below = drawn[0].axes
     assert [line.get_label() for line in top.lines] == ["step", "mean of epoch", "test"]
@@ -333,7 +331,6 @@ def test_the_plot_has_a_panel_for_the_test_metric_with_units(tmp_path, monkeypat
     else:
         assert top.get_ylabel() == "loss (nats a sample)"
         assert below.get_ylabel() == "test accuracy (fraction)"
-    pyplot.close("all")
 
 
 def test_a_loss_of_ones_own_has_no_unit():

@@ -314,12 +314,11 @@ def test_the_folder_of_data_is_where_a_name_is_looked_for(ready, tmp_path, monke
 def test_the_picture_has_a_row_for_each_class_and_a_column_for_what_was_predicted(
     ready, tmp_path, monkeypatch
 ):
-    pytest.importorskip("matplotlib").use("Agg")
-    from matplotlib import pyplot
+    figures = pytest.importorskip("matplotlib.figure")
 
     runs, new, table = ready
     drawn = []
-    monkeypatch.setattr(pyplot, "close", drawn.append)
+    monkeypatch.setattr(figures.Figure, "savefig", lambda figure, *_, **__: drawn.append(figure))
     assert main([runs["size"], "--data", new, "--plot", str(tmp_path / "p.png")]) == 0
     confusion = np.array(judged(probabilities(runs["size"], table), table["size"])[2])
     axes = drawn[0].axes[0]
@@ -332,8 +331,6 @@ def test_the_picture_has_a_row_for_each_class_and_a_column_for_what_was_predicte
     assert {tuple(map(int, artist.get_position())): artist.get_text() for artist in axes.texts} == {
         (j, i): str(count) for (i, j), count in np.ndenumerate(confusion) if count
     }
-    monkeypatch.undo()
-    pyplot.close("all")
 
 
 class Killed(BaseException):

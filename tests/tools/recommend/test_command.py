@@ -18,6 +18,7 @@ from hpcai.errors import CheckpointError, DataError, HpcaiError, UsageError
 from hpcai.tools.recommend import clicks, model
 from hpcai.tools.recommend.__main__ import _recommend
 from hpcai.tools.report import __main__ as report
+from tests.support.checkpoint.listing import list_checkpoints
 from tests.support.command import children, end, needs_mpirun, run, start, wait_for
 
 PROGRAM = ("-m", "hpcai.recommend")
@@ -37,7 +38,7 @@ def recommend(tmp_path, monkeypatch, capsys):
 
 
 def newest(folder):
-    return format.read(format.list_checkpoints(folder / "checkpoints")[-1])[1].arrays
+    return format.read(list_checkpoints(folder / "checkpoints")[-1])[1].arrays
 
 
 def test_generated_clicks_have_the_probabilities_that_the_generator_states():
@@ -78,12 +79,12 @@ def test_a_signalled_run_resumes_on_other_ranks_with_the_bits_of_one_process(rec
         2, *SMALL, "--steps=1000000000", "--checkpoint-steps=20", "--run-dir=left", program=PROGRAM
     )
     try:
-        wait_for(lambda: format.list_checkpoints(tmp_path / "left/checkpoints"))
+        wait_for(lambda: list_checkpoints(tmp_path / "left/checkpoints"))
         os.kill(children(endless, b"hpcai.recommend")[-1], signal.SIGUSR1)
         errors = endless.communicate(timeout=120)[1]
     finally:
         end(endless)
-    step = format.read(format.list_checkpoints(tmp_path / "left/checkpoints")[-1])[0]
+    step = format.read(list_checkpoints(tmp_path / "left/checkpoints")[-1])[0]
     assert endless.returncode == 85
     assert f"a checkpoint at step {step:,}." in errors
     recommend(3, *options, "--run-dir=many")

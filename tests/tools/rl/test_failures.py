@@ -8,10 +8,10 @@ import pytest
 from gymnasium.spaces import Dict, MultiBinary, MultiDiscrete
 
 from hpcai import Embeddings, optim, rl
-from hpcai.checkpoint import format
 from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError, NonFiniteError, UsageError
+from tests.support.checkpoint.listing import list_checkpoints
 from tests.support.rl.state import PAIR, Anything, train
 
 SPACES = (PAIR, PAIR)
@@ -116,7 +116,7 @@ def test_a_full_disk_does_not_stop_training_and_keeps_the_last_checkpoint(tmp_pa
 
 def test_a_run_whose_checkpoints_are_all_damaged_does_not_start_afresh(tmp_path):
     train("ppo", SPACES, 2, run_dir=tmp_path, checkpoint_every=1)
-    for path in format.list_checkpoints(tmp_path / "checkpoints"):
+    for path in list_checkpoints(tmp_path / "checkpoints"):
         shard = path / "shard-00000-of-00001.safetensors"
         shard.write_bytes(shard.read_bytes()[:-1] + b"\x55")
     with pytest.raises(CheckpointError, match="differs from its checksum"):

@@ -4,9 +4,9 @@ import pytest
 from hpcai.checkpoint import format
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.train.checkpoints import resume
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
+from tests.support.checkpoint.listing import newest_checkpoint
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
@@ -31,7 +31,7 @@ def test_colour_images_train_alike_in_both_orders(tmp_path):
         ]
         chosen = parser.parse([*common, "--batch", "8", "--steps", "6", *flags])
         threads.run(ranks, lambda comm: fit(chosen, comm))
-        return format.read(resume.newest(tmp_path / order))[1].arrays["params"]
+        return format.read(newest_checkpoint(tmp_path / order))[1].arrays["params"]
 
     with pytest.raises(UsageError, match="look like .channels, height, width."):
         train("first")

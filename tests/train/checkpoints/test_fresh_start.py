@@ -15,8 +15,8 @@ from hpcai.checkpoint.local import LocalStore
 from hpcai.errors import CheckpointError, HpcaiError
 from hpcai.run.saving import Saver
 from hpcai.train import loop, start
-from hpcai.train.checkpoints import resume
 from hpcai.train.reporting import outputs
+from tests.support.checkpoint.listing import newest_checkpoint
 from tests.support.checkpoint.pretrained_folders import folder_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment", "inputs")]
@@ -110,7 +110,7 @@ def die(monkeypatch, phase, **options):
 @pytest.mark.parametrize("phase", DEATHS)
 def test_a_start_inherits_nothing_or_names_what_has_changed(monkeypatch, capsys, phase, change):
     die(monkeypatch, phase)
-    has_checkpoint = resume.newest(Path("run")) is not None
+    has_checkpoint = newest_checkpoint(Path("run")) is not None
     assert has_checkpoint == (phase == "after-a-checkpoint")
     edit, options = CHANGES[change]
     edit()

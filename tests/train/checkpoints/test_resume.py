@@ -10,10 +10,10 @@ from hpcai.checkpoint import finding, manifest
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError
 from hpcai.train import history
-from hpcai.train.checkpoints import resume
 from hpcai.train.history import Progress
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
+from tests.support.checkpoint.listing import newest_checkpoint
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
@@ -91,7 +91,9 @@ def test_a_checkpoint_without_a_fingerprint_resumes_with_a_warning(tmp_path, mon
     monkeypatch.setattr("hpcai.train.setup.data.contents", lambda dataset: None)
     train(tmp_path, data, 3, ranks=1)
     assert (
-        json.loads((resume.newest(tmp_path / "run") / "manifest.json").read_text())["meta"]["data"]
+        json.loads((newest_checkpoint(tmp_path / "run") / "manifest.json").read_text())["meta"][
+            "data"
+        ]
         is None
     )
     monkeypatch.undo()

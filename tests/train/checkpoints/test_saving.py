@@ -23,6 +23,7 @@ from hpcai.train import loop
 from hpcai.train.history import Progress
 from hpcai.train.loop import fit
 from tests.support.checkpoint.format import SMALL, failing, flipped
+from tests.support.checkpoint.listing import list_checkpoints
 from tests.support.command import wait_for
 from tests.support.train import planned
 from tests.support.train.loop import options, train
@@ -34,7 +35,7 @@ fsspec = pytest.importorskip("fsspec")
 
 
 def checkpoint_names(tmp_path, run="run"):
-    return [path.name for path in format.list_checkpoints(tmp_path / run / "checkpoints")]
+    return [path.name for path in list_checkpoints(tmp_path / run / "checkpoints")]
 
 
 def steps(*numbers):

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from hpcai.checkpoint import format
 from hpcai.comm.transport.mpi.ulfm import RECOVERABLE
-from hpcai.train.checkpoints import resume
+from tests.support.checkpoint.listing import newest_checkpoint
 from tests.support.command import end, start
 
 FLAGS = [
@@ -53,4 +53,4 @@ def struck(tmp_path, strikes, *flags, ranks=4, elastic="shrink", run="run", **va
 
 
 def parameters(folder):
-    return format.read(resume.newest(folder))[1].arrays["params"]
+    return format.read(newest_checkpoint(folder))[1].arrays["params"]

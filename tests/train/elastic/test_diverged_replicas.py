@@ -13,8 +13,8 @@ import pytest
 
 from hpcai.checkpoint import format
 from hpcai.errors import UsageError
-from hpcai.train.checkpoints import resume
 from tests.support import ledger
+from tests.support.checkpoint.listing import newest_checkpoint
 from tests.support.command import environment, ulfm
 from tests.support.train.diverged_replicas import SOFTMAX, STEPS, reference
 from tests.support.train.loop import options, train
@@ -114,7 +114,7 @@ def test_all_replicas_are_killed_and_go_on_bit_for_bit(tmp_path):
         code, err = struck(tmp_path, "", *flags, "--resume", "auto", run=run)
         assert code == 0, err
     actual, expected = (
-        format.read(resume.newest(run))[1].arrays for run in (killed, tmp_path / "undisturbed")
+        format.read(newest_checkpoint(run))[1].arrays for run in (killed, tmp_path / "undisturbed")
     )
     assert {name: array.tobytes() for name, array in actual.items()} == {
         name: array.tobytes() for name, array in expected.items()

@@ -13,8 +13,8 @@ import pytest
 from hpcai.comm.transport.mpi.ulfm import RECOVERABLE
 from hpcai.common import handlers
 from hpcai.ops import native
-from hpcai.train.checkpoints import resume
 from hpcai.train.optional.elastic import join
+from tests.support.checkpoint.listing import newest_checkpoint
 from tests.support.command import children, console_script, end, start, trains, ulfm, wait_for
 from tests.support.project.main import MODEL, PACKAGE, add_checkout
 from tests.train.elastic.runs import FLAGS, PROGRAM, parameters, struck
@@ -208,7 +208,7 @@ def test_a_signal_to_leave_survives_a_failure_and_reaches_new_ranks(tmp_path):
     _, err = process.communicate(timeout=150)
     assert process.returncode == 85, err
     assert "stopped the run" in err
-    assert resume.newest(tmp_path / "run")
+    assert newest_checkpoint(tmp_path / "run")
 
 
 @pytest.mark.slow

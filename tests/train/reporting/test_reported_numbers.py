@@ -166,13 +166,12 @@ def test_the_summary_is_that_of_the_steps(ended):
 
 @pytest.mark.slow
 def test_the_picture_has_the_losses_of_steps_and_epochs(ended, tmp_path, monkeypatch):
-    pytest.importorskip("matplotlib").use("Agg")
-    from matplotlib import pyplot
+    figures = pytest.importorskip("matplotlib.figure")
 
     run, steps, epochs = ended
     drawn = []
     with monkeypatch.context() as patched:
-        patched.setattr(pyplot, "close", drawn.append)
+        patched.setattr(figures.Figure, "savefig", lambda figure, *_, **__: drawn.append(figure))
         curve.plot(
             Path(run.options.run_dir, "metrics.jsonl"),
             run.history,
@@ -195,4 +194,3 @@ def test_the_picture_has_the_losses_of_steps_and_epochs(ended, tmp_path, monkeyp
         "test accuracy (fraction)",
     )
     assert [*below.lines[0].get_ydata()] == [record["test_accuracy"] for record in epochs]
-    pyplot.close("all")

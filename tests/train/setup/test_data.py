@@ -7,10 +7,10 @@ import pytest
 import hpcai
 from hpcai.comm import threads, work_group
 from hpcai.errors import UsageError
-from hpcai.train.checkpoints import resume
 from hpcai.train.loop import fit
 from hpcai.train.planning.files import read_options
 from hpcai.train.setup import data
+from tests.support.checkpoint.listing import newest_checkpoint
 from tests.support.nodes import on_nodes
 from tests.support.train import planned
 
@@ -55,7 +55,7 @@ def test_names_of_classes_and_categories_go_into_the_summary_and_every_checkpoin
     assert [column["name"] for column in encoding["columns"]] == ["alcohol", "age", "region"]
     assert encoding["columns"][2]["values"] == ["north", "south"]
     assert summary["options"]["categorical_columns"] == ["region"]
-    manifest = json.loads((resume.newest(tmp_path / "run") / "manifest.json").read_text())
+    manifest = json.loads((newest_checkpoint(tmp_path / "run") / "manifest.json").read_text())
     assert manifest["meta"]["encoding"] == encoding
 
 
