@@ -2,7 +2,7 @@
 
 import sys
 
-from hpcai.tools.export.__main__ import main
+from hpcai.tools.export.cli import main
 
 if __name__ == "__main__":
     sys.exit(main())

@@ -2,7 +2,7 @@
 
 import sys
 
-from hpcai.tools.recommend.__main__ import main
+from hpcai.tools.recommend.cli import main
 
 if __name__ == "__main__":
     sys.exit(main())

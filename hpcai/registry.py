@@ -6,6 +6,6 @@ from hpcai.tools.registry import *  # noqa: F403
 from hpcai.tools.registry import __all__ as __all__
 
 if __name__ == "__main__":
-    from hpcai.tools.registry.__main__ import main
+    from hpcai.tools.registry.cli import main
 
     sys.exit(main())

@@ -2,7 +2,7 @@
 
 import sys
 
-from hpcai.tools.report.__main__ import main
+from hpcai.tools.report.cli import main
 
 if __name__ == "__main__":
     sys.exit(main())

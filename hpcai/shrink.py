@@ -6,6 +6,6 @@ from hpcai.tools.shrink import *  # noqa: F403
 from hpcai.tools.shrink import __all__ as __all__
 
 if __name__ == "__main__":
-    from hpcai.tools.shrink.__main__ import main
+    from hpcai.tools.shrink.cli import main
 
     sys.exit(main())

@@ -227,7 +227,7 @@ class ObjectSource(SampleSource):
 
     def read(self, index: Array, buffer: Array, phase: int = 0) -> tuple[Array, Array]:
         """See SampleSource."""
-        x, target = take_samples((self.samples,), index, buffer.dtype)
+        x, target = take_samples(self.samples, index, buffer.dtype)
         is_column_of_labels = self.classes and target.dtype.kind == "i" and target.shape[1:] == (1,)
         if is_column_of_labels and x.dtype.kind == "f":
             # integers may be tokens, with a target for each
@@ -287,11 +287,7 @@ def unmasked(where: str, value: Any, impute: Any) -> Any:
 
 
 def take_samples(
-    samples: tuple[Samples, ...],
-    index: Array,
-    dtype: Any,
-    train: bool = True,
-    allows_masks: bool = False,
+    source: Samples, index: Array, dtype: Any, allows_masks: bool = False
 ) -> tuple[Array, Array]:
     """Return (x, target) of the samples `index`: x in `dtype` or i64, target in f64 or i64.
 
@@ -299,7 +295,6 @@ def take_samples(
 
     Raises: DataError unless the object returns numbers with a row for each sample.
     """
-    source = samples[0 if train else 1]
     # a shard may be empty, which few objects expect
     requested = index if len(index) else np.zeros(1, np.int64)
     batch = (unmasked("a batch of take()", array, allows_masks) for array in source.take(requested))

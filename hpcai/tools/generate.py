@@ -150,7 +150,3 @@ def _read_options(arguments: Sequence[str] | None) -> GenerateOptions:
 
 def _parser() -> Parser[GenerateOptions]:
     return Parser("hpcai.generate", __doc__, GenerateOptions)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

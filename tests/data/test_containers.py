@@ -289,7 +289,7 @@ def test_a_transposed_field_is_refused():
 @pytest.mark.parametrize("x, y", [(X, Y), (HEAT, PRESSURE)], ids=["numbers", "field"])
 def test_onnx_gives_the_same_units_and_shape(x, y):
     runtime = pytest.importorskip("onnxruntime")
-    from hpcai.tools.export.__main__ import main
+    from hpcai.tools.export.cli import main
 
     expected = fit((x, y), epochs=1).predict(x)
     assert main(["run", "--to", "onnx", "--output", "model.onnx"]) == 0

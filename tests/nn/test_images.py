@@ -13,7 +13,7 @@ from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import models
 from hpcai.nn.sequence import BatchPosition
 from hpcai.parallel import stages
-from hpcai.tools.export.__main__ import state_dict
+from hpcai.tools.export.cli import state_dict
 from hpcai.tools.inference.model import restore
 from tests.support.serve.trained import trained
 from tests.support.train.loop import final, options, train

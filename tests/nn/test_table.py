@@ -9,7 +9,7 @@ from hpcai.checkpoint import weights
 from hpcai.comm import threads
 from hpcai.common.choices import Choice
 from hpcai.nn import table
-from hpcai.tools.export.__main__ import main, state_dict
+from hpcai.tools.export.cli import main, state_dict
 from hpcai.tools.shrink.shrinking import smaller
 
 

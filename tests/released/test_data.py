@@ -10,13 +10,13 @@ from hpcai.comm import threads
 from hpcai.data import migration
 from hpcai.errors import CheckpointError
 from hpcai.parallel.mesh import Sizes, mesh
-from hpcai.tools.export.__main__ import main as export
+from hpcai.tools.export.cli import main as export
 from hpcai.tools.generate import main as generate
 from hpcai.tools.predict.predictions import predictions
 from hpcai.tools.registry import changes, verifying
 from hpcai.tools.registry.folder import Registry
 from hpcai.tools.registry.verifying import verified
-from hpcai.tools.report.__main__ import main as report
+from hpcai.tools.report.cli import main as report
 from hpcai.tools.serve import loading
 from hpcai.tools.shrink.shrinking import smaller
 from hpcai.train.options import parser

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.mpi
 import hpcai.torch  # noqa: E402
 from hpcai.comm import threads  # noqa: E402
 from hpcai.errors import SilentCorruption, UsageError  # noqa: E402
-from hpcai.tools.export import __main__ as export  # noqa: E402
+from hpcai.tools.export import cli as export  # noqa: E402
 from hpcai.train import (  # noqa: E402
     loop,
     step,

@@ -15,7 +15,7 @@ from hpcai.comm import threads
 from hpcai.data import sources
 from hpcai.data.dataset import Dataset, hold_out
 from hpcai.errors import CheckpointError, DataError
-from hpcai.tools.export.__main__ import main as export
+from hpcai.tools.export.cli import main as export
 from hpcai.tools.inference import columns, scores
 from hpcai.tools.inference.model import restore
 

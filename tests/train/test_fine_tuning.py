@@ -13,7 +13,7 @@ from hpcai.checkpoint import weights
 from hpcai.data.language import chat
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.parallel import mesh as meshes
-from hpcai.tools.export.__main__ import main as export
+from hpcai.tools.export.cli import main as export
 from hpcai.tools.export.gpt2 import bytes_tokenizer
 from hpcai.tools.inference import rows
 from hpcai.tools.inference.model import restore

@@ -13,7 +13,7 @@ from safetensors.numpy import load_file
 
 from hpcai.checkpoint import weights
 from hpcai.comm import threads
-from hpcai.tools.export.__main__ import main as export
+from hpcai.tools.export.cli import main as export
 from hpcai.train import loop
 from hpcai.train.builders import device as placement
 from hpcai.train.optional.queued import QueuedSteps

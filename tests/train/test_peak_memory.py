@@ -62,7 +62,7 @@ def trained(flags, **how):
 
 def export_peak(*arguments):
     program = (
-        "import sys; from hpcai.common import memory; from hpcai.tools.export.__main__ import main; "
+        "import sys; from hpcai.common import memory; from hpcai.tools.export.cli import main; "
         "assert not main(sys.argv[1:]); print(memory.peak())"
     )
     done = subprocess.run([sys.executable, "-c", program, *arguments], capture_output=True)

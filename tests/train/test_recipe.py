@@ -11,9 +11,9 @@ import yaml
 
 import hpcai
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.tools.export.__main__ import main as export
+from hpcai.tools.export.cli import main as export
 from hpcai.tools.inference.model import restore
-from hpcai.tools.shrink.__main__ import main as shrink
+from hpcai.tools.shrink.cli import main as shrink
 from hpcai.train import loop
 from hpcai.train.options import parser
 from tests.support import device, pages

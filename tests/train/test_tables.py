@@ -197,7 +197,7 @@ def test_fine_tuning_keeps_the_scales_and_the_marks_of_the_checkpoint(homes, cap
 
 def test_an_exported_model_knows_the_numbers_that_are_missing(homes):
     runtime = pytest.importorskip("onnxruntime")
-    from hpcai.tools.export.__main__ import main as export
+    from hpcai.tools.export.cli import main as export
 
     homes = homes[["area", "price"]].fillna(-200)
     trained = fit((homes, "price"), impute="mean", missing_values=[-200])
@@ -248,7 +248,7 @@ def test_the_server_and_onnx_read_cells_as_a_file_does(homes):
 @pytest.mark.parametrize("kind", ["dates", "targets", "arrays"])
 def test_new_encodings_are_exported(homes, kind):
     pytest.importorskip("onnxruntime")
-    from hpcai.tools.export.__main__ import main as export
+    from hpcai.tools.export.cli import main as export
 
     x = homes[["zip", "id"]].to_numpy(float)
     data = {

@@ -39,7 +39,9 @@ def fit_encoding(dataset: Dataset, options: DataOptions) -> Dataset:
         index = index[:: array_scales.stride(len(index), dataset.shape)]
     for count in (PROBED_SAMPLES, FITTED_SAMPLES):
         chosen = np.sort(index[:count])
-        x, y = take_samples(dataset.samples, chosen, np.float64, allows_masks=bool(options.impute))
+        x, y = take_samples(
+            dataset.samples[0], chosen, np.float64, allows_masks=bool(options.impute)
+        )
         if np.isinf(x).any() or np.isinf(y).any() or (dataset.classes and y.size > len(y)):
             return dataset  # tokens, or samples that training will report
         fields = _input_fields(x, model, options.impute)
@@ -113,7 +115,7 @@ class ScaledSamples:
     def take(self, index: Array) -> tuple[Array, Array]:
         """See Samples."""
         imputes = "impute" in self.spec.encoding
-        x, y = take_samples((self.samples,), index, np.float64, allows_masks=imputes)
+        x, y = take_samples(self.samples, index, np.float64, allows_masks=imputes)
         if x.shape[1:] == self.spec.shape:  # ObjectSource reports any other
             x = self.scaler.inputs("x of take()", x)
         if self._may_warn and np.abs(x).max(initial=0) > OUTLIER:

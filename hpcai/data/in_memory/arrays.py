@@ -752,7 +752,7 @@ def from_samples(
             )
         if not len(samples):
             raise DataError(f"{name}: {split} has no samples; expected at least one")
-    x, y = take_samples((train,), np.zeros(1, np.int64), np.float64, allows_masks=True)
+    x, y = take_samples(train, np.zeros(1, np.int64), np.float64, allows_masks=True)
     dataset = empty_dataset(name, x.shape[1:], classes)
     unit = (1.0,) * y.size if y.size > 1 and not classes else 1.0
     return dataset._replace(samples=tuple(named.values()), target_unit=unit)

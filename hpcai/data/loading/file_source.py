@@ -94,7 +94,7 @@ class FileSource(SampleSource):
 
     def read(self, index: Array, buffer: Array, phase: int = 0) -> tuple[Array, Array]:
         """See SampleSource."""
-        return take_samples((self,), index, buffer.dtype)
+        return take_samples(self, index, buffer.dtype)
 
     def encoded(
         self, encode: Callable[[dict[str, Array]], T], values: dict[str, Array], ids: Array

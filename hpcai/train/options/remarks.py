@@ -153,12 +153,6 @@ Other options change the last bits, or nothing.
 AFFECT_COSINE = ("epochs", "steps")
 """Options that change the learning rates of --lr-schedule cosine and wsd."""
 
-_BEFORE_OPTIONS: dict[str, Any] = {
-    name: getattr(Options, name)
-    for name in ("adam_beta1", "adam_beta2", "adam_epsilon", "lr_final", "eval_samples")
-} | {"no_decay": []}
-"""The values with which runs were trained before these options existed."""
-
 MAX_LINE_LENGTH = 900
 """A remark that lists the model's arrays is cut to this many characters."""
 
@@ -375,7 +369,7 @@ def changed(before: Any, options: Options) -> str:
     if not isinstance(before, Mapping):
         return ""
     now = recorded(options)
-    before = _BEFORE_OPTIONS | migrated_options(before)
+    before = migrated_options(before)
     decays = options.lr_schedule in _DECAYING
     names = (*AFFECT_RESULTS, *AFFECT_COSINE) if decays else AFFECT_RESULTS
     changes = [

@@ -56,7 +56,7 @@ CALLS_COMMANDS = """
 import contextlib, runpy, sys
 import hpcai, hpcai.__main__
 from hpcai.comm import ended_peers
-from hpcai.tools.predict.__main__ import main as predict
+from hpcai.tools.predict.cli import main as predict
 from hpcai.train.__main__ import main as train
 
 def check(way):

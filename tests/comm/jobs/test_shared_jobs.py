@@ -165,8 +165,8 @@ def test_predict_and_serve_run_on_a_hosts_communicator_and_return_to_the_host(jo
         team = MPI.COMM_WORLD.Split(int(MPI.COMM_WORLD.rank > 0))
         if MPI.COMM_WORLD.rank:
             import hpcai
-            from hpcai.tools.predict.__main__ import main as predict
-            from hpcai.tools.serve.__main__ import main as serve
+            from hpcai.tools.predict.cli import main as predict
+            from hpcai.tools.serve.cli import main as serve
             hpcai.init(team)
             hpcai.fit(steps=2, run_dir="run")
             say(predict("run --data digits --output out.csv".split(), team), serve(["nowhere"], team) > 0)

@@ -15,7 +15,7 @@ from hpcai.data import sources
 from hpcai.data.loading.formats import format as formats
 from hpcai.data.loading.formats.named_arrays import NamedArrays
 from hpcai.errors import DataError, UsageError
-from hpcai.tools.predict.__main__ import main as predict
+from hpcai.tools.predict.cli import main as predict
 from tests.data.loading import files
 
 h5py = pytest.importorskip("h5py")

@@ -18,7 +18,7 @@ from hpcai.data.dataset import hold_out
 from hpcai.data.loading import fitting, held_out
 from hpcai.data.loading.feed import Feed
 from hpcai.errors import CheckpointError, DataError, UsageError
-from hpcai.tools.predict.__main__ import main as predict_command
+from hpcai.tools.predict.cli import main as predict_command
 from tests.data.loading import files
 from tests.support.data.training import assert_same, byte_tokenizer, fit
 

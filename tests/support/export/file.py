@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from hpcai.tools.export.__main__ import main
+from hpcai.tools.export.cli import main
 
 onnx = pytest.importorskip("onnx")
 from hpcai.tools.export.onnx import graph, parity  # noqa: E402

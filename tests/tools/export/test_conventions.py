@@ -10,7 +10,7 @@ import pytest
 
 import hpcai
 from hpcai.checkpoint import weights
-from hpcai.tools.export.__main__ import main, state_dict
+from hpcai.tools.export.cli import main, state_dict
 from tests.support.serve.trained import trained
 
 safetensors = pytest.importorskip("safetensors.numpy")

@@ -11,7 +11,7 @@ import hpcai
 from hpcai.checkpoint import weights
 from hpcai.errors import CheckpointError
 from hpcai.tools.export import gpt2
-from hpcai.tools.export.__main__ import main
+from hpcai.tools.export.cli import main
 from hpcai.tools.inference.engine import Engine, GenerationRequest
 from hpcai.tools.inference.model import restore
 from hpcai.tools.inference.scores import scores

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from hpcai.checkpoint import finding, privacy, weights
-from hpcai.tools.export.__main__ import main, state_dict
+from hpcai.tools.export.cli import main, state_dict
 from hpcai.tools.inference.model import restore
 from tests.support.serve.trained import GPT, points, text, trained
 

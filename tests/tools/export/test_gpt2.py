@@ -13,7 +13,7 @@ from hpcai.data.language import text as tokens
 from hpcai.data.language.stored_tokenizer import load_tokenizer as of_model
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.tools.export import gpt2
-from hpcai.tools.export.__main__ import main
+from hpcai.tools.export.cli import main
 from hpcai.tools.inference.engine import Engine, GenerationRequest
 from hpcai.tools.inference.model import restore
 from hpcai.tools.inference.scores import scores

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from hpcai.tools.export.__main__ import main
+from hpcai.tools.export.cli import main
 from hpcai.tools.inference.model import restore
 from hpcai.tools.inference.scores import scores
 from tests.support.serve.trained import trained

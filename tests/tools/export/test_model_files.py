@@ -17,7 +17,7 @@ from hpcai.common.arguments import Parser
 from hpcai.common.xp import DTYPES
 from hpcai.errors import UsageError
 from hpcai.tools.export import model_files
-from hpcai.tools.export.__main__ import FORMATS, HF_FORMATS, ExportOptions, main
+from hpcai.tools.export.cli import FORMATS, HF_FORMATS, ExportOptions, main
 from tests.support.export import tiny
 from tests.support.serve.trained import GPT, text, trained
 
@@ -166,7 +166,7 @@ def test_an_overflow_in_a_late_file_leaves_nothing(tmp_path, capsys):
 
 TERMINATED = """
 import signal
-from hpcai.tools.export import __main__, model_files
+from hpcai.tools.export import cli, model_files
 write = model_files.write_tensors
 model_files.write_tensors = lambda *args: (write(*args), signal.raise_signal(signal.SIGTERM))
 __main__.main("base --to hf --max-shard-size 7KB --output out".split())

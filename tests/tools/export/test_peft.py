@@ -10,7 +10,7 @@ import pytest
 import hpcai
 from bench.training import fine_tuning
 from hpcai.tools.export import gpt2
-from hpcai.tools.export.__main__ import main as export
+from hpcai.tools.export.cli import main as export
 from hpcai.tools.inference.model import restore
 
 transformers = pytest.importorskip("transformers")

@@ -6,7 +6,7 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
-from hpcai.tools.export.__main__ import main
+from hpcai.tools.export.cli import main
 from tests.support.export import tiny
 
 pytest.importorskip("transformers")

@@ -17,7 +17,7 @@ from hpcai.data.tokenizer import folder as tokenizer_folder
 from hpcai.errors import CheckpointError
 from hpcai.nn import grouped, models
 from hpcai.tools.export import pretrained
-from hpcai.tools.export.__main__ import main
+from hpcai.tools.export.cli import main
 from hpcai.tools.inference.engine import Engine, GenerationRequest
 from hpcai.tools.inference.model import restore
 from hpcai.tools.inference.scores import scores

@@ -6,7 +6,7 @@ from safetensors.numpy import load_file, save_file
 
 import hpcai
 from bench.training import fine_tuning
-from hpcai.tools.export.__main__ import main as export
+from hpcai.tools.export.cli import main as export
 from hpcai.tools.inference.model import restore
 from tests.support.train.new_tokens import STOP, TURN, write_base
 

@@ -11,7 +11,7 @@ import hpcai
 from hpcai.checkpoint.pretrained import hub
 from hpcai.data.language.stored_tokenizer import load_tokenizer
 from hpcai.errors import CheckpointError, DataError
-from hpcai.tools.export.__main__ import main as export
+from hpcai.tools.export.cli import main as export
 from hpcai.tools.export.gpt2 import bytes_tokenizer
 from hpcai.tools.inference.engine import Engine, GenerationRequest
 from hpcai.tools.inference.grammar import JsonGrammars

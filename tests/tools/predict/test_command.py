@@ -90,7 +90,7 @@ def test_memory_that_runs_out_ends_all_ranks_with_one_line(tmp_path, ready):
         import numpy as np
         import hpcai
         from hpcai.parallel.predictor import Predictor
-        from hpcai.tools.predict import __main__
+        from hpcai.tools.predict import cli
         def forward(*arguments):
             if hpcai.init().rank >= int(sys.argv[1]):
                 np.empty(1 << 60, np.uint8)

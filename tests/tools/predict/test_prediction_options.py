@@ -11,7 +11,7 @@ import pytest
 
 import hpcai
 from hpcai.tools.predict import parts
-from hpcai.tools.predict.__main__ import main
+from hpcai.tools.predict.cli import main
 from hpcai.tools.predict.predictions import predictions
 from tests.support.serve.trained import trained
 

@@ -11,7 +11,7 @@ import pytest
 from hpcai.comm import threads
 from hpcai.errors import DataError, UsageError
 from hpcai.tools.predict import confusion
-from hpcai.tools.predict.__main__ import main
+from hpcai.tools.predict.cli import main
 from hpcai.tools.predict.predictions import predictions
 from tests.support.predict.predictions import table
 from tests.support.registry.checkpoints import checkpoint

@@ -16,8 +16,8 @@ from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError, DataError, HpcaiError, UsageError
 from hpcai.tools.recommend import clicks, model
-from hpcai.tools.recommend.__main__ import _recommend
-from hpcai.tools.report import __main__ as report
+from hpcai.tools.recommend.cli import _recommend
+from hpcai.tools.report import cli as report
 from tests.support.checkpoint.listing import list_checkpoints
 from tests.support.command import children, end, needs_mpirun, run, start, wait_for
 

@@ -10,7 +10,7 @@ import pytest
 
 from hpcai.errors import CheckpointError, HpcaiError, UsageError
 from hpcai.tools.registry import cards, changes, copying, folder, history
-from hpcai.tools.registry.__main__ import main
+from hpcai.tools.registry.cli import main
 from hpcai.tools.registry.folder import Registry
 from hpcai.tools.registry.verifying import verified
 from tests.support.registry.bundle import pair

@@ -7,7 +7,7 @@ import pytest
 from hpcai.common.options import declaration_of, flag
 from hpcai.errors import UsageError
 from hpcai.tools.registry import changes, commands, verifying
-from hpcai.tools.registry.__main__ import COLLECTIVE_COMMANDS
+from hpcai.tools.registry.cli import COLLECTIVE_COMMANDS
 from hpcai.tools.registry.folder import Registry
 from tests.support.registry.checkpoints import checkpoint
 

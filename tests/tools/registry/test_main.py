@@ -12,9 +12,9 @@ import pytest
 
 from hpcai import fit
 from hpcai.data.language.stored_tokenizer import load_bundled_tokenizer
-from hpcai.tools.export.__main__ import main as export
+from hpcai.tools.export.cli import main as export
 from hpcai.tools.registry import changes, history, pieces, policy
-from hpcai.tools.registry.__main__ import main
+from hpcai.tools.registry.cli import main
 from hpcai.tools.registry.folder import Registry
 from hpcai.tools.registry.signing import bundle
 from hpcai.tools.registry.verifying import verified

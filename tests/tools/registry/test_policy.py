@@ -8,7 +8,7 @@ import pytest
 
 from hpcai.errors import AccessDenied, CheckpointError, UsageError
 from hpcai.tools.registry import changes, history, policy, verifying
-from hpcai.tools.registry.__main__ import main
+from hpcai.tools.registry.cli import main
 from hpcai.tools.registry.folder import Registry
 from hpcai.tools.registry.signing import keys
 from tests.support.registry.bundle import pair

@@ -11,7 +11,7 @@ import pytest
 import hpcai
 from hpcai.errors import UsageError
 from hpcai.tools.registry import changes
-from hpcai.tools.registry.__main__ import main
+from hpcai.tools.registry.cli import main
 from hpcai.tools.registry.folder import Registry
 from tests.support.registry.checkpoints import checkpoint
 

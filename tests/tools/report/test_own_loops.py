@@ -15,7 +15,7 @@ from hpcai.comm import threads
 from hpcai.common import strict_json
 from hpcai.errors import DataError
 from hpcai.tools.report import curve, figures, page, reading
-from hpcai.tools.report.__main__ import main
+from hpcai.tools.report.cli import main
 from tests.support.report.report import HOSTILE, Page
 from tests.support.report.shown_figures import TRAINING, epoch, of_text, record, step
 from tests.tools.report.charts import ticks

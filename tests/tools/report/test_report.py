@@ -11,8 +11,8 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.tools.report import figures, reading
-from hpcai.tools.report.__main__ import main
 from hpcai.tools.report.chart import downsample
+from hpcai.tools.report.cli import main
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
 from tests.support.report.report import HOSTILE, Page

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from hpcai.tools.report import chart, figures, page, reading
-from hpcai.tools.report.__main__ import main
+from hpcai.tools.report.cli import main
 from tests.support.report.shown_figures import TRAINING, epoch, of_text, record, step
 from tests.tools.report.charts import path_of, ticks
 

@@ -15,7 +15,7 @@ from hpcai import nn, rl
 from hpcai.checkpoint import format
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError, NonFiniteError, UsageError
-from hpcai.tools.report import __main__ as report
+from hpcai.tools.report import cli as report
 from hpcai.tools.rl import networks, policy_gradient
 
 ALGORITHMS = {

@@ -18,7 +18,7 @@ from hpcai.errors import HpcaiError, UsageError
 from hpcai.parallel import mesh as meshes
 from hpcai.tools.inference.row_engine import RowEngine
 from hpcai.tools.predict.predictions import predictions
-from hpcai.tools.serve import __main__ as command
+from hpcai.tools.serve import cli as command
 from hpcai.tools.serve import settings
 from hpcai.tools.serve.errors import HttpError
 from tests.support.command import wait_for

@@ -7,7 +7,7 @@ import pytest
 
 import hpcai
 from hpcai.checkpoint import weights
-from hpcai.tools.shrink.__main__ import main
+from hpcai.tools.shrink.cli import main
 from hpcai.tools.shrink.shrinking import smaller
 from tests.support.registry.checkpoints import IDENTITY, INPUTS
 

@@ -10,7 +10,7 @@ import pytest
 from hpcai.errors import UsageError
 from hpcai.tools.predict.predictions import predictions
 from hpcai.tools.shrink import methods, refit
-from hpcai.tools.shrink.__main__ import main
+from hpcai.tools.shrink.cli import main
 from hpcai.tools.shrink.shrinking import smaller
 from tests.support.predict.predictions import PRICE, sparse, table
 from tests.support.serve.trained import GPT, points, text, trained

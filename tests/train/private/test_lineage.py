@@ -11,8 +11,8 @@ import pytest
 from hpcai.checkpoint import finding, privacy
 from hpcai.checkpoint.local import LocalStore
 from hpcai.errors import CheckpointError
-from hpcai.tools.export.__main__ import FORMATS
-from hpcai.tools.export.__main__ import main as export
+from hpcai.tools.export.cli import FORMATS
+from hpcai.tools.export.cli import main as export
 from hpcai.tools.registry import copying
 from hpcai.tools.shrink.methods import METHODS
 from hpcai.tools.shrink.shrinking import smaller

@@ -10,7 +10,7 @@ import pytest
 
 from hpcai.errors import UsageError
 from hpcai.nn.table import LANGUAGE, MODELS
-from hpcai.tools.export.__main__ import main as export
+from hpcai.tools.export.cli import main as export
 from tests.support.train.models import text, tiny
 from tests.support.train.runs import NOISE, fit
 

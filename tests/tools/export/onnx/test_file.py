@@ -10,7 +10,7 @@ import pytest
 from hpcai.checkpoint import weights
 from hpcai.errors import UsageError
 from hpcai.ops.reference.sparse import packed
-from hpcai.tools.export.__main__ import main
+from hpcai.tools.export.cli import main
 from hpcai.tools.inference.columns import input_reader
 from hpcai.tools.inference.model import restore
 from hpcai.tools.inference.scores import predictions, scores

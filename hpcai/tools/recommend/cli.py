@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from time import monotonic
@@ -261,7 +260,3 @@ def _test(steps: Steps, tables: Embeddings, source: ClickSource) -> str:
     if "best_auc" in metrics:
         text += f" (best possible: {metrics['best_loss']:.4f}, {metrics['best_auc']:.4f})"
     return text
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -92,7 +92,3 @@ def main(arguments: Sequence[str] | None = None) -> int:
             print(message)
 
     return run_command(PROGRAM, run_collective)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

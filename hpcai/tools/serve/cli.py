@@ -6,7 +6,6 @@ mpirun -n 2 hpcai serve --registry models --model shakespeare@production --publi
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from functools import partial
 from importlib.util import find_spec
@@ -39,7 +38,3 @@ def _serve(comm: Communicator, arguments: Sequence[str]) -> None:
     else:
         load = partial(loading.load, name=options.name, **options.speed)
         server.serve(comm, options, partial(loading.newest, options.checkpoint), load)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

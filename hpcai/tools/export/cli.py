@@ -261,7 +261,3 @@ def state_dict(weights: Weights) -> dict[str, Array]:
             matrix = matrix.T
         converted[name] = np.ascontiguousarray(matrix)
     return converted
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -153,7 +153,3 @@ def _parser() -> Parser[PredictOptions]:
     parser = Parser(PROGRAM, __doc__, PredictOptions)
     parser.add_encrypt()
     return parser
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -106,7 +106,3 @@ def _print(message: str) -> None:
     """Print on stdout, with a question mark for each character that the terminal cannot show."""
     sys.stdout.buffer.write(f"{message}\n".encode(sys.stdout.encoding or "utf-8", "replace"))
     sys.stdout.flush()
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -10,7 +10,6 @@ trains it further.
 from __future__ import annotations
 
 import argparse
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -132,7 +131,3 @@ def _parser() -> Parser[ShrinkOptions]:
         text = row.about + help_suffix(row.read, row.default)
         parser.add_option(name, option(None, text, metavar="X"))
     return parser
-
-
-if __name__ == "__main__":
-    sys.exit(main())
