@@ -34,10 +34,11 @@ def python(*arguments, folder=PACKAGE.parent):
 
 def test_every_command_is_listed():
     packages = {
-        ".".join(path.parent.relative_to(PACKAGE).parts).removeprefix("tools.")
+        ".".join(path.parent.relative_to(PACKAGE).parts)
         for path in PACKAGE.glob("*/**/__main__.py")
     }
-    assert set(COMMANDS) == packages | {"generate"}
+    tools = {path.parent.name for path in PACKAGE.glob("tools/*/cli.py")}
+    assert set(COMMANDS) == packages | tools | {"generate"}
 
 
 def test_the_list_has_a_line_for_each_command_and_loads_no_library():

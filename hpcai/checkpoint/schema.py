@@ -10,18 +10,13 @@ import math
 from collections.abc import Callable
 from typing import Any
 
+from hpcai.common.text import short_repr
+
 Check = Callable[[Any], None]
 """A function that raises SchemaError unless a value fits the schema."""
 
 MAX_DEPTH = 32
 """The limit for levels of nested arrays and objects."""
-
-_MAX_SHOWN_BITS = 100
-"""A message gives only the size of a larger integer."""
-
-_MAX_SHOWN_CHARACTERS = 60
-_SHOWN_PREFIX_CHARACTERS = 50
-"""A message gives only this much of a value whose text exceeds _MAX_SHOWN_CHARACTERS."""
 
 _EXPECTED = {
     "minimum": "{} or more",
@@ -114,9 +109,4 @@ def describe_json(value: Any) -> str:
         return "null"
     if type(value) is bool:
         return "true" if value else "false"
-    if type(value) is int and value.bit_length() > _MAX_SHOWN_BITS:
-        return f"a number of {value.bit_length()} bits"
-    text = repr(value)
-    if len(text) <= _MAX_SHOWN_CHARACTERS:
-        return text
-    return f"{text[:_SHOWN_PREFIX_CHARACTERS]}... ({len(text)} characters)"
+    return short_repr(value)

@@ -43,7 +43,7 @@ def test_a_message_has_the_field_its_value_and_the_expectation():
     assert refused(rules, {"a": [{}, {"b": 2}]}) == "a[1].b is 2; expected 3 or more"
     assert refused(rules, {"a": [{"b": "x" * 1000}]}).startswith("a[0].b is 'xxxx")
     assert len(refused(rules, {"a": [{"b": "x" * 1000}]})) < 150
-    assert refused(rules, {"a": 2**999}) == "a is a number of 1000 bits; expected array"
+    assert len(refused(rules, {"a": 10**4000})) < 150
     assert refused(rules, {"a": [], "new\n": 1}) == r"has the unknown field 'new\n'"
 
 
@@ -52,12 +52,7 @@ def test_how_deep_lists_and_objects_lie_within_each_other(value, deep):
     assert schema.depth(value, limit=3) == deep
 
 
-def test_only_long_values_are_abridged():
-    values = [{"a": 1}, 2**100 - 1, 2**100, "x" * 58, "x" * 59]
-    assert [*map(schema.describe_json, values)] == [
-        "an object of 1",
-        str(2**100 - 1),
-        "a number of 101 bits",
-        repr("x" * 58),
-        f"'{'x' * 49}... (61 characters)",
-    ]
+def test_a_message_gives_only_the_size_of_a_list_or_object():
+    values = [{"a": 1}, [1, 2], None, True, "x"]
+    expected = ["an object of 1", "a list of 2", "null", "true", "'x'"]
+    assert [*map(schema.describe_json, values)] == expected

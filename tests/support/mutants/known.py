@@ -157,11 +157,6 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         "MAX_DEVIATIONS = 2000000000000000.0",
     ): "a bound between what is odd and what is not, of which no digit is promised",
     (
-        "hpcai/checkpoint/schema.py",
-        "_MAX_SHOWN_BITS = 100",
-        "_MAX_SHOWN_BITS = 101",
-    ): "a bound far beyond every number of a manifest",
-    (
         "hpcai/checkpoint/shards.py",
         "MAX_RUN_BYTES = 1 << 26",
         "MAX_RUN_BYTES = 1 << 27",

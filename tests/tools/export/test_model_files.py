@@ -169,7 +169,7 @@ import signal
 from hpcai.tools.export import cli, model_files
 write = model_files.write_tensors
 model_files.write_tensors = lambda *args: (write(*args), signal.raise_signal(signal.SIGTERM))
-__main__.main("base --to hf --max-shard-size 7KB --output out".split())
+cli.main("base --to hf --max-shard-size 7KB --output out".split())
 """
 
 

@@ -96,7 +96,7 @@ def test_memory_that_runs_out_ends_all_ranks_with_one_line(tmp_path, ready):
                 np.empty(1 << 60, np.uint8)
             return [0.0, 0]
         Predictor.forward = forward
-        sys.exit(__main__.main(sys.argv[2:]))
+        sys.exit(cli.main(sys.argv[2:]))
     """
     for first in 0, 1:  # on all ranks, and on one for which the other waits
         code, _, err = command.run(
