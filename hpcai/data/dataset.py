@@ -13,7 +13,6 @@ from hpcai.data.source import ObjectSource, RowSource, SampleSource, TextSource,
 from hpcai.data.source import Samples as Samples
 from hpcai.data.source import batch_into as batch_into
 from hpcai.data.source import check_batch as check_batch
-from hpcai.data.source import take_samples as take_samples
 from hpcai.data.source import windows as windows
 
 _COUNT_STEP = 1 << 20

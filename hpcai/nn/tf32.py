@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from hpcai.nn.models import Model
-from hpcai.ops.products import USE_TF32
+from hpcai.ops.blas import USE_TF32
 
 
 def with_tf32(model: Model) -> Model:

@@ -32,7 +32,6 @@ COLUMNS = 32
 MAX_RIGHT = math.inf if native.lanes() == "AVX-512" else 1 << 16
 """The elements of the largest right factor with which the kernel is faster."""
 
-USE_TF32 = blas.USE_TF32
 
 _AVOIDS_BLAS_THREADS = ContextVar("avoids_blas_threads", default=True)
 """Whether several threads prefer the kernel for more shapes: BLAS's would spin on their cores."""

@@ -18,12 +18,6 @@ from hpcai.submit import bash, gpus, pattern
 from hpcai.submit.request import BatchJob
 from hpcai.submit.schedulers import SCHEDULERS
 
-LAUNCHERS = ("auto", "srun", "srun-pmix", "srun-pmi2", "srun-cray_shasta", "mpirun", "pals")
-"""The usual launchers; srun takes any plugin.
-
-auto chooses in the job, by the MPI library and the scheduler.
-"""
-
 STOP_SIGNALS = "USR1 USR2 XCPU TERM"
 """The signals by which a scheduler or a site announces the end of an allocation."""
 

@@ -14,7 +14,6 @@ from hpcai.comm import threads
 from hpcai.comm.watchdog import timeouts
 from hpcai.common import environment
 from hpcai.errors import UsageError
-from hpcai.submit import script
 from hpcai.submit.__main__ import main as submit
 from hpcai.train.options import parser
 from hpcai.train.options.options import Options
@@ -102,10 +101,6 @@ def test_every_variable_that_is_read_is_declared():
 
 def test_the_names_of_training_options_are_those_of_the_dataclass():
     assert sorted(environment.TRAIN_OPTIONS) == sorted([*Options.__dataclass_fields__, "config"])
-
-
-def test_listed_launchers_exist():
-    assert all(environment.VARIABLES["LAUNCHER"].is_valid(name) for name in script.LAUNCHERS)
 
 
 @pytest.mark.parametrize("value, tied", [("0", False), ("no", False), ("1", True), ("TRUE", True)])

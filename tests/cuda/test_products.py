@@ -10,8 +10,8 @@ import pytest
 
 from hpcai import ops
 from hpcai.common.xp import DTYPES
+from hpcai.ops.blas import USE_TF32
 from hpcai.ops.gpu import cublas
-from hpcai.ops.products import USE_TF32
 from tests.support import device as devices
 from tests.support.kernels.launched import needs_compiler
 

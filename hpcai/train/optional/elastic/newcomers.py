@@ -27,9 +27,6 @@ from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup.data import broadcast_dataset, load_local
 from hpcai.train.state import transfer
 
-QUIET_S = ulfm.QUIET_S
-"""The seconds without a failure after which new ranks are started."""
-
 
 def use_spares(training: ElasticTraining) -> bool:
     """Replace failed ranks by spare ranks, if there are any.
@@ -68,7 +65,7 @@ def spawn_ranks(training: ElasticTraining) -> bool:
     transport = training.membership.world
     grown = None
     failure = "a new one failed"
-    time.sleep(QUIET_S)
+    time.sleep(ulfm.QUIET_S)
     if not transport.all_agree(True):  # false only if a rank has failed
         return False
     try:
