@@ -18,7 +18,6 @@ from hpcai.data.dataset import (
     hold_out,
     map_splits,
     split_arrays,
-    take_samples,
 )
 from hpcai.data.encoding import array_scales
 from hpcai.data.encoding.preprocessing import (
@@ -32,7 +31,7 @@ from hpcai.data.encoding.preprocessing import (
 )
 from hpcai.data.encoding.spec import DataSpec, label_like, match_columns
 from hpcai.data.options import DataOptions
-from hpcai.data.source import unmasked
+from hpcai.data.source import take_samples, unmasked
 from hpcai.data.validation import Validation, split_off_validation, validation_split
 from hpcai.errors import DataError
 from hpcai.ops import foreign
