@@ -22,7 +22,7 @@ pytestmark = [
 
 MAX_CALLS_TO_TRAIN = 2700
 MAX_CALLS_TO_SUM = 1900
-MAX_EXTRA_CALLS_ON_ROOT = 400  # rank 0 alone reads the versions of packages
+MAX_EXTRA_CALLS_ON_ROOT = 800  # rank 0 alone reads the versions of packages, and imports jsonschema
 
 NOT_IMPORTED = ("numba", "llvmlite", "pyarrow", "yaml", "scipy", "pandas", "torch")
 ENVIRONMENT = (sys.prefix, sys.base_prefix, sysconfig.get_path("stdlib"), Path(PACKAGE_DIR).parent)
