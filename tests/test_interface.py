@@ -94,10 +94,9 @@ assert callable(smaller) and callable(ppo) and callable(hpcai.inference.restore)
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_each_command_has_a_module_to_run(command):
-    spec = importlib.util.find_spec(f"hpcai.{command}")
-    if spec.submodule_search_locations:
-        spec = importlib.util.find_spec(f"hpcai.{command}.__main__")
-    assert 'if __name__ == "__main__":' in Path(spec.origin).read_text()
+    path = SOURCE / command.replace(".", "/")
+    file = path / "__main__.py" if path.is_dir() else path.with_suffix(".py")
+    assert 'if __name__ == "__main__":' in file.read_text()
 
 
 def test_a_package_imports_its_modules_on_demand():

@@ -38,10 +38,6 @@ UNREACHABLE_AFTER = 200
 # As in a shell: 143 is the end by TERM, and 124 the code of timeout(1).
 FAILED = {"CANCELLED": 143, "TIMEOUT": 124}
 """Exit codes by state, for jobs that ended without an exit code; other states give 1."""
-"""The common states of a job that has not ended.
-
-Slurm's versions add more, so `follow` tests for ENDED.
-"""
 
 MAY_REQUEUE = {"PREEMPTED", "NODE_FAIL"}
 """States that Slurm may change to PENDING; they are final only if the next answer repeats them."""

@@ -71,7 +71,7 @@ def test_a_run_keeps_its_rows_and_predictions_follow_the_numbers(
     data = f"{kind}:{folders.write(tmp_path / 'data', map(name.format, range(12)))}"
     if rule == UNFILTERED:
         (tmp_path / "data/link.parquet").symlink_to("r0.parquet")
-    options = {"task": "regression", "schedule": "constant"}
+    options = {"task": "regression", "lr_schedule": "constant"}
     with monkeypatch.context() as patch:
         patch.setattr(listing, "listing_like", lambda encoding: rule)
         fit(data, tmp_path / "old", **options)

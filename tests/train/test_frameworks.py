@@ -85,7 +85,7 @@ class Jax:
 
 
 @pytest.mark.parametrize(
-    "options", [{}, {"zero": 1, "micro_batches": 2, "clip": 0.5}, {"zero": 3}], ids=str
+    "options", [{}, {"zero": 1, "micro_batches": 2, "clip_norm": 0.5}, {"zero": 3}], ids=str
 )
 @pytest.mark.parametrize("library", [Torch, Jax])
 def test_gradients_of_another_library_train_as_layers_do(tmp_path, library, options):

@@ -120,7 +120,7 @@ DEFAULTS = {
 
 
 @pytest.mark.promise
-def test_defaults_are_those_of_released_versions():
+def test_defaults_stay():
     """Programs rely on what they leave out."""
     defaults = {field.name: field.default for field in dataclasses.fields(Options)}
     assert {

@@ -99,8 +99,8 @@ def trained_with(optimizer_of, folder, ranks, **options):
     ids=str,
 )
 def test_an_optimizer_that_all_reduces_its_norm_trains_and_resumes(tmp_path, capsys, ranks, split):
-    expected = trained_with(all_reducing, tmp_path / "alone", 1, schedule="constant")
-    options = {"schedule": "constant", "resume": "auto", **split}
+    expected = trained_with(all_reducing, tmp_path / "alone", 1, lr_schedule="constant")
+    options = {"lr_schedule": "constant", "resume": "auto", **split}
     trained_with(all_reducing, tmp_path / "split", ranks, steps=4, **options)
     for name, array in trained_with(all_reducing, tmp_path / "split", ranks, **options).items():
         np.testing.assert_allclose(array, expected[name], atol=1e-10, err_msg=name)

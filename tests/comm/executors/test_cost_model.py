@@ -321,7 +321,7 @@ def test_the_library_must_be_faster_and_only_all_reduces(factor, algorithm):
     assert cost_model.choose_for(Call("broadcast", 16, 4), SHAPE, constants) == "short"
 
 
-def test_the_file_of_version_0_1_counts_until_the_next_tuning():
+def test_a_tuning_under_the_second_name_counts_until_the_next_tuning():
     tuning_cache.write("allreduce", {cost_model.key("MPI", SHAPE): TRUE._asdict()})
     assert cost_model.load("MPI", SHAPE) == (TRUE, "tuned")
     cost_model.save(Constants(), "MPI", SHAPE)

@@ -81,8 +81,16 @@ ROWS = {
         [("shares", "a rank takes 5 to 9 of 20 parts of a batch, by its speed")],
     ),
     "waiting": (
-        {"waiting": {"late_rank": 3, "cost_s": 0.25, "share": 0.125}},
-        [("waiting", "ranks waited 250 ms (12% of the steps' time) for rank 3")],
+        {
+            "waiting": {
+                "late_rank": 3,
+                "cost_s": 0.25,
+                "share": 0.125,
+                "host": "ash",
+                "significant": True,
+            }
+        },
+        [("waiting", "ranks waited 250 ms (12% of the steps' time) for rank 3 on ash")],
     ),
     "pipeline": (
         {"mesh": {"dp": 1, "tp": 2, "pp": 3}, "bubble": 0.25, "bubble_in_theory": 0.125},

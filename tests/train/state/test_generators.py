@@ -49,7 +49,13 @@ def with_torch(seed):
 
 
 def fit(model, run_dir, steps=12, **options):
-    options |= {"batch": 16, "lr": 0.05, "schedule": "constant", "warmup": 0, "steps": steps}
+    options |= {
+        "batch": 16,
+        "lr": 0.05,
+        "lr_schedule": "constant",
+        "lr_warmup_steps": 0,
+        "steps": steps,
+    }
     trained = hpcai.fit(model, (X, Y, X, Y), threads.alone(), run_dir=run_dir, **options)
     return np.concatenate([array.ravel() for array in trained.parameters.values()]).tolist()
 
