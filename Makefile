@@ -94,7 +94,7 @@ cupy-test: $(VENV)/dev-$(MPI)  ## all GPU tests, with cupy on the simulated GPU
 
 # The stages of .ci/run.
 ci-install:
-	-$(MAKE) uv-install
+	-$(MAKE) -j 2 uv-install cupy-wheel
 	$(MAKE) $(VENV)/frameworks $(VENV)/docs-$(MPI)
 	$(MAKE) -j 3 openmpi-install compile-torch compile-tests
 
@@ -119,19 +119,18 @@ openmpi-install: $(VENV)/run-$(MPI)
 	@echo $(call SITE_PACKAGES,$(VENV)) > $(call SITE_PACKAGES,.venv-openmpi)/frameworks.pth
 
 # On two nodes, only the files of PyTorch's backend whose calls take other paths there, and that `bridge-test`
-# does not run on two nodes too. `make mpi-layouts` runs all.
+# does not run on two nodes too. `make mpi-layouts` runs all. The quick tests get 4 ranks under Open MPI.
 ci-mpi: $(VENV)/frameworks
-	PROMISES=required $(MAKE) mpi-test
+	PROMISES=required $(MAKE) MPI_TESTS=promise mpi-test
 	HPCAI_RANKS_PER_NODE=2 mpirun -n 3 pytest -q $(patsubst %,tests/torch/test_%.py,hooks buckets horovod) -m promise
 
 # Side by side, since ranks that recover from a failure mostly wait.
 ci-open-mpi: $(VENV)/frameworks openmpi-install
 	+$(OPEN_MPI) MPI_TESTS='not slow' -j 2 -O bridge-test mpi-test open-mpi-promises
 
-# PyTorch's calls against Gloo's, DDP and FSDP2, and README's programs as they are launched.
+# PyTorch's calls against Gloo's, DDP and FSDP2.
 bridge-test:
 	HPCAI_RANKS_PER_NODE=2 mpirun -n 3 pytest -q $(patsubst %,tests/torch/test_%.py,group collectives like_gloo training)
-	PROMISES=required pytest -q tests/test_pages.py::test_readme_runs
 
 open-mpi-promises:
 	PROMISES=required $(PYTEST) -n 2 -m "promise and open_mpi"

@@ -41,7 +41,7 @@ mpi-layouts: $(VENV)/frameworks
 LAUNCHING := tests/comm/jobs/test_shared_jobs.py tests/comm/watchdog/test_stall.py tests/train/test_command.py
 launches: $(VENV)/dev-$(MPI)
 	mpirun -n 4 pytest -q
-	$(PYTEST) $(LAUNCHING) tests/train/test_script.py tests/submit tests/stage tests/doctor tests/coupling tests/comm/transport/tls
+	$(PYTEST) $(LAUNCHING) tests/test_pages.py::test_readme_runs tests/train/test_script.py tests/submit tests/stage tests/doctor tests/coupling tests/comm/transport/tls
 
 # Intel MPI, in an environment of its own.
 intel-test:

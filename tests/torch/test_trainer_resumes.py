@@ -33,7 +33,7 @@ PROGRAMS = Path(__file__).with_name("programs")
 VARIABLES = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
 STEPS = range(1, 7)
 
-PROMISED = ("manual", "accumulation", "restored_on_save", "save_only_model", "only_best", "stream")
+PROMISED = ("manual", "accumulation", "save_only_model")
 
 SET_UPS = [
     *(pytest.param(name, 2, marks=pytest.mark.promise) for name in PROMISED),

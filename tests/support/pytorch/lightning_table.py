@@ -1,9 +1,9 @@
 """The set-ups of tests/torch/programs/lightning_set_ups.py, and what a resume of each gives."""
 
-PROMISED = """manual plateau one_cycle accumulation torchdata plain_loader with_time injected
-injected_stateful moving_best"""
+PROMISED = "manual accumulation plain_loader injected"
 
-TWO_RANKS = """plateau_by_steps max_steps early_stopping hpcai_loader frequent_validation
+TWO_RANKS = """plateau one_cycle torchdata with_time injected_stateful moving_best
+plateau_by_steps max_steps early_stopping hpcai_loader frequent_validation
 sized_stream asynchronous injected_early injected_subset weighted subclass plain_workers
 plain_persistent mixed_loaders plain_accumulation injected_workers listed
 torchdata_fixed_samples torchdata_wrapped torchdata_wrapped_with_time torchdata_weighted
