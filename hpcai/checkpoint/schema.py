@@ -6,6 +6,7 @@ The checks are stricter than the standard: 1.0 is not an integer, and numbers ar
 from __future__ import annotations
 
 import functools
+import json
 import math
 from collections.abc import Callable
 from typing import Any
@@ -105,8 +106,6 @@ def describe_json(value: Any) -> str:
         return f"a list of {len(value)}"
     if isinstance(value, dict):
         return f"an object of {len(value)}"
-    if value is None:
-        return "null"
-    if type(value) is bool:
-        return "true" if value else "false"
+    if value is None or type(value) is bool:
+        return json.dumps(value)
     return short_repr(value)

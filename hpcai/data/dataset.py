@@ -11,9 +11,6 @@ from hpcai.common.text import name_list
 from hpcai.common.xp import Array
 from hpcai.data.source import ObjectSource, RowSource, SampleSource, TextSource, WindowSource
 from hpcai.data.source import Samples as Samples
-from hpcai.data.source import batch_into as batch_into
-from hpcai.data.source import check_batch as check_batch
-from hpcai.data.source import windows as windows
 
 _COUNT_STEP = 1 << 20
 """The number of values that are counted at a time."""

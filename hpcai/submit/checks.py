@@ -341,7 +341,8 @@ def data(options: Options) -> Dataset | None:
         files = [] if own_name.is_own(options.data) else sources.files(options.data, data_dir)
         if sum(path.stat().st_size for path in files) > SMALL_BYTES:
             return None
-        return resolve.load_local(TrainingSettings.of(options))
+        # As the job does, so that a stored run's data are read by its rules.
+        return resolve.load_local(TrainingSettings.of(options.replace(resume="auto")))
     except (HpcaiError, OSError) as error:
         # Before a job is queued, unreadable data is a mistake in the command: exit code 2.
         raise UsageError(str(error)) from None

@@ -28,6 +28,7 @@ from hpcai.data.encoding.preprocessing import (
 from hpcai.data.encoding.spec import class_positions
 from hpcai.data.table import cells, columns, featurize, formats, guess, parts, splits
 from hpcai.data.table.cells import Cells, CodedTexts, Notation, quote_cell
+from hpcai.data.table.csv_text import codec_name
 from hpcai.data.table.formats import OpenTable, TableReading
 from hpcai.data.table.guess import DecimalMark, Guess
 from hpcai.data.table.layout import CHECKED_TOTAL, COMMENT, RowBlock, reads_verbatim
@@ -606,6 +607,10 @@ def _open(
         for column in encoding["columns"]
         if any(str(value).startswith(COMMENT) for value in column.get("values", ()))
     ]
+    # Test rows come from the table of training. And text of 7 bits would pass for UTF-8.
+    trained_encoding = codec_name(encoding.get("text_encoding", ""))
+    if subset != "all" or trained_encoding.startswith(("iso2022", "hz", "utf-7")):
+        text_encoding = text_encoding or trained_encoding
     reading = TableReading(
         expected=expected,
         marked_columns=marked,
@@ -616,7 +621,6 @@ def _open(
     if subset != "all":
         # These rows come from the table of training, which is read as it was then.
         reading = reading._replace(
-            encoding=text_encoding or encoding.get("text_encoding", ""),
             rows="all" if reads_verbatim(encoding) else "data",
             totals_by_name=CHECKED_TOTAL not in encoding,
         )

@@ -309,7 +309,7 @@ MAX_COUNTED_TOKENS = 1 << 16
 
 @kernel
 def windows(content: Array, index: Array, context: int, phase: int = 0) -> tuple[Array, Array]:
-    """Launch the kernel of data.dataset.windows."""
+    """Launch the kernel of data.source.windows."""
     xp = namespace(content)
     shape = (len(index), int(context))
     x = xp.empty(shape, np.int64)

@@ -92,6 +92,8 @@ def reproduce(
     version, source = verified(registry, wanted, comm=comm)
     card = comm.on_root(lambda: registry.card(version))
     values = comm.on_root(lambda: _options(card, version, comm.size, _parse_overrides(others)))
+    if not values.get("encoding"):  # a run that was resumed or migrated has it without the option
+        values["encoding"] = (source.meta.get("encoding") or {}).get("text_encoding")
     values["run_dir"] = run_dir or f"runs/{version.name}-{version.number}-again"
     options = comm.on_root(lambda: parser.from_values(values))
     loop.fit(options, comm)

@@ -41,9 +41,6 @@ from hpcai.torch.backend.group import (
 )
 from hpcai.torch.backend.work import seconds
 
-RANK_VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
-"""The variables from which PyTorch programs read their rank and the number of ranks."""
-
 TAGS = 1 << 15
 """The number of MPI tags into which the names of groups are hashed."""
 
@@ -51,7 +48,7 @@ STORE_FILES = 8
 """The descriptors that PyTorch's store takes besides those of its connections."""
 
 _exported: list[tuple[int, int]] = []
-"""If `register` has set RANK_VARIABLES, the local rank and size that they got from the launcher."""
+"""If `register` has set RANK and the like, the local rank and size from the launcher."""
 
 _last_default: list[GroupMessages] = []
 """The messages of the last default group, if there was one."""
@@ -73,7 +70,7 @@ before_rendezvous: list[Callable[[], object]] = []
 def register() -> None:
     """Register the backend, and let `env://` use MPI. This is also the entry point for PyTorch.
 
-    Under a launcher, also set RANK_VARIABLES.
+    Under a launcher, also set RANK and the like.
     """
     dist.Backend.register_backend("hpcai", _create, extended_api=True, devices=["cpu"])
     if "CCL" not in dist.Backend._plugins:  # Intel's bindings have not been imported
@@ -109,7 +106,7 @@ def serves_ccl() -> bool:
 
 
 def set_rank_variables(rank: int, size: int, local_rank: int, local_size: int) -> None:
-    """Set RANK_VARIABLES, and DeepSpeed's LOCAL_SIZE."""
+    """Set RANK, WORLD_SIZE, LOCAL_RANK, LOCAL_WORLD_SIZE, and DeepSpeed's LOCAL_SIZE."""
     os.environ.update(RANK=str(rank), WORLD_SIZE=str(size))
     _set_local_variables(local_rank, local_size)
 
@@ -122,7 +119,7 @@ def _set_local_variables(local_rank: int, local_size: int) -> None:
 
 
 def _correct_variables_of_part() -> None:
-    """Correct RANK_VARIABLES at once if the program's ranks are only a part of the job.
+    """Correct RANK and the like at once if the program's ranks are only a part of the job.
 
     Libraries read these variables before they make a group.
     """
