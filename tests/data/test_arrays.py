@@ -4,10 +4,10 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hpcai.data import dataset
 from hpcai.data.in_memory import arrays
 from hpcai.data.in_memory.arrays import require_scale
 from hpcai.data.options import DataOptions
+from hpcai.data.source import batch_into
 from hpcai.errors import DataError
 from tests.support.data.frame import Frame
 
@@ -24,9 +24,7 @@ def load(x_train=X, y_train=Y, x_test=X[:6], y_test=Y[:6], task=None):
 
 def seen(data, rows):
     """What a model sees of these rows."""
-    return dataset.batch_into(
-        np.empty((len(rows), rows.shape[1])), rows, np.arange(len(rows)), data
-    )
+    return batch_into(np.empty((len(rows), rows.shape[1])), rows, np.arange(len(rows)), data)
 
 
 FORMS = {

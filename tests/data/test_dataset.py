@@ -4,7 +4,8 @@ import numpy as np
 import pytest
 
 from hpcai.data import dataset
-from hpcai.data.dataset import Dataset, batch_into, take, windows
+from hpcai.data.dataset import Dataset, take
+from hpcai.data.source import batch_into, check_batch, windows
 from hpcai.errors import DataError
 from tests.support.guarded import assert_checked
 
@@ -142,4 +143,4 @@ def test_the_score_of_a_constant_predictor():
 )
 def test_targets_of_objects_must_suit_their_classes(target, classes, words):
     with pytest.raises(DataError, match=words):
-        dataset.check_batch(np.zeros((2, 4)), target, (4,), classes)
+        check_batch(np.zeros((2, 4)), target, (4,), classes)

@@ -7,8 +7,9 @@ import struct
 import numpy as np
 import pytest
 
-from hpcai.data import dataset, sources
+from hpcai.data import sources
 from hpcai.data.in_memory import idx
+from hpcai.data.source import batch_into
 from hpcai.errors import DataError
 
 
@@ -51,7 +52,7 @@ def test_idx_gz_and_raw_are_read(small_mnist):
     data = sources.load("mnist", folder)
     assert (data.x_train == arrays[0].reshape(20, 16)).all()
     assert (data.y_test == arrays[3]).all()
-    x = dataset.batch_into(np.empty((20, 16), np.float32), data.x_train, np.arange(20), data)
+    x = batch_into(np.empty((20, 16), np.float32), data.x_train, np.arange(20), data)
     assert x.shape == (20, 4, 4)
     assert x.min() >= -1
     assert x.max() <= 1

@@ -9,8 +9,10 @@ import hpcai
 from hpcai.comm import threads
 from hpcai.data.table import csv_text
 from hpcai.errors import DataError
+from hpcai.submit import checks
 from hpcai.tools.predict.predictions import predictions
 from hpcai.tools.shrink.shrinking import smaller
+from hpcai.train.options import parser
 from tests.released import runs
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -73,6 +75,21 @@ def test_new_rows_are_not_guessed_at(stored):
     with pytest.raises(DataError, match="--encoding cp1252"):
         predictions("run", "t.csv", threads.alone())
     assert predictions("run", "t.csv", threads.alone(), encoding="cp1252").rows == 60
+
+
+def test_a_stored_run_is_submitted_again_without_an_encoding(stored):
+    Path("t.csv").write_text(TABLE, "cp1252")
+    options = parser.parse(["--data", "csv:t.csv", "--run-dir", "run"])
+    assert checks.data(options).encoding["text_encoding"] == "cp1252"
+
+
+def test_a_resumed_run_is_reproduced_in_its_encoding(stored):
+    Path("t.csv").write_text(TABLE, "cp1252")
+    fit("t.csv", steps=3)
+    registry = hpcai.registry.Registry("models")
+    hpcai.registry.register(registry, "towns", "run")
+    reproduced = hpcai.registry.reproduce(registry, "towns", threads.alone())
+    assert not [difference for difference in reproduced.differences if "data" in difference]
 
 
 def test_a_named_encoding_is_kept_until_another_is_named():

@@ -24,9 +24,6 @@ from hpcai.common.xp import Array, bfloat16
 EXACT_LIMIT = 1 << 53
 """f64 holds all integers up to this magnitude."""
 
-SLOTS = 4
-"""The value, and the flags for f64, for f32, and for a number that f64 cannot hold."""
-
 _TYPES = (float, int, complex, np.number, np.bool_, bfloat16.type)
 
 
@@ -132,7 +129,10 @@ def fold_of(op: str) -> str:
 
 
 def to_slots(x: Any, op: str, size: int) -> Array:
-    """Return the array that a rank contributes (see SLOTS). size: the number of ranks."""
+    """Return the array that a rank contributes. size: the number of ranks.
+
+    Its slots are the value, and the flags for f64, for f32, and for a number that f64 cannot hold.
+    """
     unset, flag = FLAGS[fold_of(op)]
     if op in FLAGS or op == "mean":
         if isinstance(x, float):

@@ -16,7 +16,7 @@ from hpcai.comm import Communicator, WorkGroup
 from hpcai.common import log
 from hpcai.common.xp import Array
 from hpcai.data import sources
-from hpcai.data.dataset import Chunk, Dataset, ReadChunk, hold_out, map_splits, windows
+from hpcai.data.dataset import Chunk, Dataset, ReadChunk, hold_out, map_splits
 from hpcai.data.encoding.array_scales import Scaler
 from hpcai.data.encoding.preprocessing import encoded, label_columns
 from hpcai.data.encoding.spec import DataSpec, column_positions
@@ -25,7 +25,7 @@ from hpcai.data.in_memory.arrays import as_array, as_frame, as_samples, is_frame
 from hpcai.data.in_memory.sparse import CsrMatrix, SparseRows
 from hpcai.data.language import text
 from hpcai.data.language.stored_tokenizer import load_tokenizer
-from hpcai.data.source import batch_into
+from hpcai.data.source import batch_into, windows
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.parallel.predictor import MAX_ELEMENTS
 from hpcai.tools.inference.model import Restored

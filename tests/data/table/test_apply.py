@@ -138,6 +138,16 @@ def test_new_rows_need_not_have_the_text_encoding_of_training(tmp_path, named):
     assert features_of(table) == [[1, 0, 1], [2, 1, 0]]
 
 
+def test_new_rows_keep_an_encoding_of_7_bits_which_would_pass_for_utf_8(tmp_path):
+    kind = ENCODING["columns"][1] | {"values": ["東", "西"]}
+    encoding = ENCODING | {
+        "columns": [ENCODING["columns"][0], kind],
+        "text_encoding": "ISO-2022-JP",
+    }
+    (tmp_path / "t.csv").write_text("a,kind\n1,西\n2,東\n", "iso2022_jp")
+    assert features_of(Table(tmp_path / "t.csv", encoding)) == [[1, 0, 1], [2, 1, 0]]
+
+
 def test_a_point_before_three_digits_is_as_in_training_unless_it_may_group_thousands(tmp_path):
     (tmp_path / "t.csv").write_text("a;kind\n1.125;x\n")
     assert features_of(Table(tmp_path / "t.csv", ENCODING))[0][0] == 1.125

@@ -8,8 +8,8 @@ import subprocess
 
 import pytest
 
+from hpcai.checkpoint import privacy
 from hpcai.comm.transport.mpi.ulfm import RECOVERABLE
-from hpcai.train.optional.private import ledger
 from tests.support.command import end, start, ulfm
 
 PROGRAM = """
@@ -62,4 +62,4 @@ def test_the_step_in_which_rank_0_dies_counts(tmp_path, flags):
         1,
     )
     assert summary["privacy"]["epsilon"] <= 1
-    assert [entry["steps"] for entry in ledger.read(tmp_path / ledger.FILE)] == [20]
+    assert [entry["steps"] for entry in privacy.read(tmp_path / privacy.FILE)] == [20]

@@ -122,7 +122,7 @@ class PrivateSteps(Callback):
             raise UsageError("--private: steps in which ranks failed have spent the whole budget")
 
     def _reserve(self, steps: int) -> None:
-        path = self.settings.folder / ledger.FILE
+        path = self.settings.folder / privacy.FILE
         self.training.comm.on_root(lambda: ledger.write(path, self._ledger, steps))
         self._reserved_steps = steps
 
@@ -156,22 +156,22 @@ def _fresh_starts(settings: TrainingSettings) -> list[ledger.Start]:
     run's starts that ended before its first checkpoint.
     """
     of_weights = privacy.spent(finding.newest(settings.weights)) if settings.weights else []
-    in_folder = [] if settings.resume == "never" else ledger.read(settings.folder / ledger.FILE)
+    in_folder = [] if settings.resume == "never" else privacy.read(settings.folder / privacy.FILE)
     return merge_starts(of_weights, in_folder)
 
 
 def _resumed_starts(progress: Progress, folder: Path) -> list[ledger.Start]:
     """Return the starts in the resumed checkpoint, in its run's ledger file, and in this run's."""
     path = progress.parents[-1]["path"]
-    saved = ledger.starts_of(progress.privacy, path)
-    beside_checkpoint = ledger.read(finding.find_file(path, ledger.FILE))
-    listed = merge_starts(beside_checkpoint, ledger.read(folder / ledger.FILE))
+    saved = privacy.starts_of(progress.privacy, path)
+    beside_checkpoint = privacy.read(finding.find_file(path, privacy.FILE))
+    listed = merge_starts(beside_checkpoint, privacy.read(folder / privacy.FILE))
     is_up_to_date = any(
         entry["id"] == saved[-1]["id"] and entry["steps"] >= saved[-1]["steps"] for entry in listed
     )
     if not is_up_to_date:
         raise CheckpointError(
-            f"checkpoint {path} lacks its run's latest {ledger.FILE}, which counts the steps "
+            f"checkpoint {path} lacks its run's latest {privacy.FILE}, which counts the steps "
             f"after the checkpoint; copy that file into {folder}"
         )
     return merge_starts(saved, listed)

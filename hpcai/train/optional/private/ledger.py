@@ -19,10 +19,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from hpcai.checkpoint.privacy import FILE as FILE
 from hpcai.checkpoint.privacy import Start as Start
-from hpcai.checkpoint.privacy import read as read
-from hpcai.checkpoint.privacy import starts_of as starts_of
 from hpcai.common import files
 from hpcai.common.text import counted
 from hpcai.errors import UsageError
