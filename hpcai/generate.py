@@ -1,8 +1,6 @@
 """The public path of the command `hpcai generate`, whose code is in tools/."""
 
-import sys
-
 from hpcai.tools.generate import main
 
 if __name__ == "__main__":
-    sys.exit(main())
+    raise SystemExit(main())

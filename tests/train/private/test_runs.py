@@ -12,7 +12,9 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.checkpoint import finding, privacy
+from hpcai.checkpoint import finding
+from hpcai.checkpoint.privacy import FILE as LEDGER_FILE
+from hpcai.checkpoint.privacy import read as read_ledger
 from hpcai.errors import CheckpointError, DataError, Preempted, UsageError
 from hpcai.nn import clipping
 from hpcai.train.optional.private import accounting, budget, ledger, step
@@ -29,7 +31,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 
 def listed(folder):
-    return [start["steps"] for start in privacy.read(folder / privacy.FILE)]
+    return [start["steps"] for start in read_ledger(folder / LEDGER_FILE)]
 
 
 class Crash(Exception):
@@ -302,7 +304,7 @@ def test_a_repeated_step_counts_and_has_another_batch(
 )
 def test_a_run_without_its_ledger_is_not_resumed(tmp_path, damage):
     fit(tmp_path, private=NOISE, steps=4)
-    path = tmp_path / privacy.FILE
+    path = tmp_path / LEDGER_FILE
     stale = path.read_text().replace('"steps": 4', '"steps": 3')
     path.unlink() if damage is None else path.write_text(stale if damage == "stale" else damage)
     with pytest.raises(CheckpointError, match=r"privacy\.json"):
