@@ -26,7 +26,7 @@ def runner_scores(restored, quantize):
     runner = ModelRunner(restored, 3, quantize)
     positions = np.arange(CONTEXT)
     rows = TokenBatch(TOKENS, 0 * positions, positions, positions, np.int32([[2, 0, 1]]))
-    return runner.score(runner.run(runner.embed(rows), rows), rows)
+    return runner.compute_logits(runner.run(runner.embed(rows), rows), rows)
 
 
 @pytest.mark.parametrize("model", MODELS)

@@ -121,7 +121,7 @@ def test_options_that_contradict_each_other_are_refused(command):
 def test_a_picture_needs_matplotlib_and_labels(command, monkeypatch):
     with pytest.raises(UsageError, match="draws the confusion matrix .* and there is none"):
         confusion.plot({}, Path("p.png"))
-    monkeypatch.setattr(confusion, "find_spec", lambda name: None)
+    monkeypatch.setattr("hpcai.common.plots.find_spec", lambda name: None)
     assert "pip install matplotlib" in command("--plot", "p.png", code=2)
 
 
