@@ -36,8 +36,10 @@ from hpcai.common.arguments import (
     require_file,
     split_at_dashes,
 )
+from hpcai.common.files import require_distinct
 from hpcai.common.options import REQUIRED, option
 from hpcai.common.text import counted, one_line
+from hpcai.data import input_files, sources
 from hpcai.data.dataset import Dataset
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.ops import blas, wire
@@ -46,6 +48,7 @@ from hpcai.train.options.help import ParserBeforeTraining
 from hpcai.train.options.options import Options
 from hpcai.train.planning import resolve
 from hpcai.train.planning.files import read_options
+from hpcai.train.reporting.outputs import model_files
 from hpcai.train.settings import TrainingSettings
 
 PROGRAM = "hpcai.bench"
@@ -106,14 +109,19 @@ def parse(arguments: Sequence[str]) -> ForecastRequest:
     ranks = max(shape.ranks for shape in shapes)
     if ranks > MAX_RANKS:
         raise UsageError(f"expected at most {MAX_RANKS:,} ranks, got {ranks:,}; give fewer --nodes")
-    if options.json is not None:
-        require_file(options.json)
-        if options.link_file and options.link_file.resolve() == options.json.resolve():
-            raise UsageError(f"--json {options.json} is the file of --link-file; give another name")
     jobs = {
         shape: _training_options(training_arguments, shape.ranks, options.batch_per_rank)
         for shape in shapes
     }
+    if options.json is not None:
+        require_file(options.json)
+        job = jobs[shapes[0]]
+        # The words are compared, since the options do not record the files of --config.
+        inputs = [("the training", word.rpartition("=")[2]) for word in training_arguments]
+        written = [("--json", options.json)]
+        require_distinct(written, [("--link-file", options.link_file), *inputs, *model_files(job)])
+        if sources.find(job.data):
+            input_files.require_outside(written, job.data, job.data_dir)
     compute_s = _scaled(options.compute_ms, 1e-3)
     coding_s = _scaled(options.coding_ms, 1e-3)
     bytes_per_s = _scaled(options.link_gbit, 1e9 / 8)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from hpcai.bench import sizes
 from hpcai.bench.kinds import KINDS
+from hpcai.common import files
 from hpcai.common.arguments import Parser, integer, local_path, nonempty, number, require_file
 from hpcai.common.options import option
 from hpcai.common.text import did_you_mean, format_size, short_repr
@@ -147,23 +148,20 @@ def parse(arguments: Sequence[str]) -> BenchOptions:
     for name in options.compress:
         by_name(name, ranks=2)  # raises UsageError for an unknown codec
     if options.plot is not None:
-        _check_plot(options.plot, options.json)
+        _check_plot(options.plot)
+    files.require_distinct([("--json", options.json), ("--plot", options.plot)])
     for path in (options.json, options.plot):
         if path is not None:
             _require_replaceable(path)
     return options
 
 
-def _check_plot(plot: Path, json: Path | None) -> None:
-    """Raise UsageError if --plot has an unknown suffix, or names the same file as --json."""
+def _check_plot(plot: Path) -> None:
+    """Raise UsageError if --plot has an unknown suffix."""
     if plot.suffix.lower() not in PLOT_FORMATS:
         raise UsageError(
             f"--plot: expected a name that ends in {', '.join(PLOT_FORMATS)}; got "
             f"{short_repr(str(plot))}",
-        )
-    if json is not None and os.path.realpath(json) == os.path.realpath(plot):
-        raise UsageError(
-            f"expected different files for --json and --plot, got {short_repr(str(plot))} twice",
         )
 
 

@@ -144,6 +144,27 @@ def find_file(checkpoint: str, file: str) -> Path | None:
     return None
 
 
+def local_files(path: str) -> list[Path]:
+    """Return the files that belong to the models at a path as for `newest`; none for a URL.
+
+    No output of a command that reads these models may replace one.
+    """
+    folder = storage.local(path)
+    if folder is None or not folder.is_dir():
+        return []
+    checkpoints = [folder, *folder.glob("step-*"), *folder.glob("checkpoints/step-*")]
+    found = [file for place in checkpoints for file in place.glob("shard-*.safetensors")]
+    found += [place / MANIFEST for place in checkpoints]
+    if hub.folder_of(path):
+        found += [folder / hub.CONFIG, folder / hub.INDEX, *folder.glob("*.safetensors")]
+    if (folder / "events.jsonl").exists():  # a run's folder
+        records = ("events.jsonl", "metrics.jsonl", "summary.json", "privacy.json")
+        found += [folder / name for name in records]
+    places = [folder, *folder.absolute().parents[:2]] if (folder / MANIFEST).exists() else [folder]
+    found += [place / name for place in places for name in hub.COMPANION_FILES]
+    return [file for file in found if file.exists()]
+
+
 def why_absent(store: Store, name: str) -> str:
     """Return why there is no checkpoint of that name; "" if there is one, even incomplete."""
     try:

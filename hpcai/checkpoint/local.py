@@ -19,6 +19,7 @@ from pathlib import Path
 import numpy as np
 
 from hpcai.checkpoint.naming import MANIFEST, OWN_FILES, in_order, next_previous
+from hpcai.common.files import keep_permissions
 from hpcai.common.integers import round_up
 from hpcai.common.xp import Array
 
@@ -121,6 +122,10 @@ class LocalStore:
                 raise FileExistsError(
                     errno.EEXIST, "something that is not a folder is in the way", str(path)
                 )
+            for old_file in (*path.iterdir(), path):
+                new_file = staging / old_file.relative_to(path)
+                if new_file.exists():
+                    keep_permissions(old_file, new_file)
             _move(path, replaced)
         try:
             staging.rename(path)
@@ -142,6 +147,7 @@ class LocalStore:
         """Write a complete checkpoint's new manifest in a hidden folder, and rename it."""
         staging = self._staging(name)
         self.write(name, MANIFEST, memoryview(manifest))
+        keep_permissions(self.folder / name / MANIFEST, staging / MANIFEST)
         (staging / MANIFEST).rename(self.folder / name / MANIFEST)
         _sync_folder(self.folder / name)
         _delete(staging)

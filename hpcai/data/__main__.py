@@ -221,6 +221,7 @@ def _verify(options: SourceOptions, comm: Communicator) -> None:
 
 def _shard(options: ShardOptions, comm: Communicator) -> None:
     """Rewrite the source as shards or token files, and print what was written."""
+    from hpcai.data.input_files import require_unlisted
     from hpcai.data.loading.survey import drop_broken
     from hpcai.data.loading.writing import write
 
@@ -234,6 +235,8 @@ def _shard(options: ShardOptions, comm: Communicator) -> None:
             f"--test: expected a source without splits, got {name_list([*feeds])}; give --split "
             "train"
         )
+    shard = Path(options.folder, "train-00000.npy" if tokenizing else "train-00000.parquet")
+    comm.on_root(lambda: require_unlisted([("the shard", shard)], feed.index))
     shard_bytes = int(options.megabytes * 1e6)
     counts = write(
         feeds,

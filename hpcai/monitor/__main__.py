@@ -46,7 +46,7 @@ def copy_files(folder: Path) -> list[Path]:
     """
     copies = [folder / path.name for path in sorted(OPS.iterdir())]
     for path in copies:
-        if path.exists():
+        if path.exists() or path.is_symlink():
             raise UsageError(f"{path} exists, and may have your changes; give another folder")
     folder.mkdir(parents=True, exist_ok=True)
     try:

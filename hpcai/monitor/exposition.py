@@ -16,9 +16,9 @@ from prometheus_client import (
     Histogram,
     generate_latest,
     start_http_server,
-    write_to_textfile,
 )
 
+from hpcai.common import files
 from hpcai.errors import UsageError
 from hpcai.monitor.metrics import Metric
 
@@ -70,7 +70,9 @@ class Exposition:
 
     def write(self, path: Path) -> None:
         """Write all metrics to a file atomically, by renaming a temporary file. Raises: OSError."""
-        write_to_textfile(str(path), self.registry)
+        # With the suffix .prom, node_exporter would read the temporary file too.
+        with files.atomic_write(path, suffix=".tmp") as temporary:
+            temporary.write_bytes(generate_latest(self.registry))
 
     def listen(self, host: str, port: int) -> tuple[int, Any]:
         """Serve the metrics on a thread. Port 0 means any free port.

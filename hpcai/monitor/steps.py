@@ -13,7 +13,7 @@ from pathlib import Path
 from time import perf_counter
 from typing import Any
 
-from hpcai.common import log, strict_json
+from hpcai.common import files, log, strict_json
 from hpcai.monitor.append import AppendFile
 
 FLUSH_S = 1.0
@@ -75,8 +75,12 @@ class MetricsFile(AppendFile):
 
     def _keep_lines(self, start: int) -> None:
         """Append the file's end to NAME.later. A full disk must not prevent the resume."""
+        kept = Path(f"{self.path}.later")
         try:
-            with self.path.open("rb") as lines, open(f"{self.path}.later", "ab") as later:
+            is_new = not kept.exists()
+            with self.path.open("rb") as lines, kept.open("ab") as later:
+                if is_new:
+                    files.keep_permissions(self.path, kept)
                 lines.seek(start)
                 shutil.copyfileobj(lines, later)
         except OSError as error:

@@ -23,7 +23,7 @@ from hpcai.checkpoint.retention import LOGGER, lacks_room
 from hpcai.checkpoint.storage import Store
 from hpcai.checkpoint.writer import FULL_DISK_WARNING
 from hpcai.comm import Communicator
-from hpcai.common import log
+from hpcai.common import files, log
 from hpcai.common.text import counted, name_list
 from hpcai.errors import CheckpointError
 from hpcai.run import lock, step_log
@@ -307,6 +307,7 @@ def _set_aside(folder: Path, names: Iterable[str]) -> bool:
             path.rename(previous / path.name)
             continue
         (previous / path.name).mkdir()
+        files.keep_permissions(path, previous / path.name)
         # Newest first, as in LocalStore.set_aside: after a kill, no newer one is found.
         for child in sorted(path.iterdir(), reverse=True):
             if child.name != lock.NAME:

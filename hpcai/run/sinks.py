@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hpcai.comm import Communicator
+from hpcai.common import files
 from hpcai.common.arguments import require_file
 from hpcai.common.text import short_repr
 from hpcai.errors import UsageError
@@ -84,7 +85,13 @@ class Monitoring(NamedTuple):
 
             require_free(*address(self.port))
         in_folder = [] if folder is None else [folder / "summary.json", folder / "events.jsonl"]
-        for path in (*in_folder, self.metrics_path(folder), self.textfile):
+        outputs = [
+            ("--metrics-file", self.metrics_path(folder)),
+            ("--metrics-textfile", self.textfile),
+            *(("--run-dir", path) for path in in_folder),
+        ]
+        files.require_distinct(outputs)
+        for _, path in outputs:
             if path is not None:
                 require_file(Path(os.path.realpath(path)))
 
@@ -98,7 +105,7 @@ class Monitoring(NamedTuple):
         if self.textfile is not None or self.port is not None:
             from hpcai.monitor.prometheus import Prometheus
 
-            textfile = None if self.textfile is None else Path(self.textfile)
+            textfile = None if self.textfile is None else Path(self.textfile).resolve()
             host_and_port = None if self.port is None else address(self.port)
             # Absolute, since this label must tell runs apart whose folders are all called "out".
             run_name = os.path.abspath(folder or ".")

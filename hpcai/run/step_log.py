@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import Communicator
-from hpcai.common import strict_json
+from hpcai.common import files, strict_json
 from hpcai.common.version import __version__
 from hpcai.monitor import journal
 from hpcai.run.events import Events
@@ -142,6 +142,5 @@ def write_summary(path: Path, summary: dict[str, Any]) -> None:
     A kill then leaves the old summary or the new one. A restart reads the file to learn whether the
     run has ended.
     """
-    temporary = path.with_name(f".{path.name}.writing")
-    temporary.write_text(strict_json.dumps(summary, indent=1) + "\n", encoding="utf-8")
-    temporary.replace(path)
+    with files.atomic_write(path) as temporary:
+        temporary.write_text(strict_json.dumps(summary, indent=1) + "\n", encoding="utf-8")

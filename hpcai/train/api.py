@@ -21,6 +21,7 @@ from hpcai.comm.launch import identity
 from hpcai.common import arena, files
 from hpcai.common.options import flag
 from hpcai.common.xp import Array, to_library
+from hpcai.data import sources
 from hpcai.data.dataset import Dataset, unseen_warnings
 from hpcai.data.encoding.array_scales import Scaler
 from hpcai.data.encoding.preprocessing import decode_labels
@@ -39,6 +40,7 @@ from hpcai.train.history import Progress
 from hpcai.train.named_inputs import with_all_inputs
 from hpcai.train.options import own_name, parser
 from hpcai.train.options.options import Options
+from hpcai.train.reporting import outputs
 from hpcai.train.setup import data_files
 
 SHARDING_ADVICE = (
@@ -195,8 +197,14 @@ class Trained:
             raise UsageError(
                 f"save: expected a file that ends in .npz or .safetensors, got {path!r}"
             )
-        target = Path(path)
-        with files.atomic_write(target) as temporary:
+        target = Path(path).resolve()  # write through a symbolic link
+        inputs = outputs.model_files(self.options)
+        if sources.find(self.options.data):
+            inputs.append(("data", sources.place_of(self.options.data, self.options.data_dir)))
+        files.require_distinct([("save:", path)], inputs)
+        if target.exists() and not os.access(target, os.W_OK):
+            raise UsageError(f"save: {path} is read-only; give another name")
+        with files.atomic_write(target, Path(path).suffix) as temporary:
             _write_parameters(temporary, untrained.for_file(self.parameters))
 
     def scores(self, x: Any) -> Array:

@@ -19,7 +19,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from hpcai.common import progress
-from hpcai.common.files import publish
+from hpcai.common.files import keep_permissions, publish
 from hpcai.common.text import counted, name_list, one_line
 from hpcai.common.xp import Array
 from hpcai.data import transforms
@@ -128,6 +128,7 @@ def _begin(folder: Path) -> Path:
         )
     partial = folder.resolve().with_name(f".{folder.resolve().name}.{os.getpid()}.partial")
     partial.mkdir(parents=True)
+    keep_permissions(folder, partial)
     return partial
 
 

@@ -56,7 +56,12 @@ class TokenizerOptions:
     columns: str | None = option(
         None, "a source's column of texts (default: its only one)", metavar="NAME"
     )
-    output: str = option(FILE, "the file to write", local_path, metavar="FILE")
+    output: str | None = option(
+        None,
+        f"the file to write (default: {FILE}, which must not exist)",
+        local_path,
+        metavar="FILE",
+    )
     vocab_size: int = option(
         32_000,
         "the number of tokens, with the 256 bytes and the special tokens",
@@ -76,7 +81,7 @@ def run(arguments: TokenizerOptions, comm: Communicator) -> None:
 
     Raises: UsageError, DataError, OSError, on all ranks.
     """
-    output = Path(arguments.output)
+    output = Path(arguments.output or FILE)
     _check_special_tokens(arguments.special_token, arguments.vocab_size)
     ranks = WorkGroup(comm)
     listed = ranks.on_root(lambda: _checked_listing(arguments, output), "listing the files")
@@ -87,7 +92,7 @@ def run(arguments: TokenizerOptions, comm: Communicator) -> None:
         # `slow` runs it on a thread, since tokenizers would hold back Ctrl-C until it is done.
         tokenizer = threads.alone().on_root(lambda: _train(texts, arguments), slow=True)
         output.parent.mkdir(parents=True, exist_ok=True)
-        with atomic_write(output) as temporary:
+        with atomic_write(output.resolve()) as temporary:
             temporary.write_text(tokenizer.to_str(), encoding="utf-8")
         size = tokenizer.get_vocab_size()
         print(f"{output}: {size:,} tokens from {counted(file_count, 'file')}")
@@ -127,6 +132,10 @@ def _checked_listing(arguments: TokenizerOptions, output: Path) -> corpus.Corpus
     if find_spec("tokenizers") is None:
         raise UsageError(
             "training a tokenizer needs the package tokenizers: pip install 'tokenizers<1'"
+        )
+    if not arguments.output and output.exists():
+        raise UsageError(
+            f"{output} exists; give another name as --output, or --output {output} to replace it"
         )
     require_file(output)
     if output.exists() and not output.is_file():

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from hpcai.comm import WorkGroup
 from hpcai.common import log
 from hpcai.common.text import name_list
-from hpcai.data import safe_files
+from hpcai.data import input_files, safe_files
 from hpcai.data.language import text
 from hpcai.data.tokenizer import text_files
 from hpcai.errors import UsageError
@@ -46,11 +46,13 @@ class Corpus(NamedTuple):
         text_files: plain text files, with their sizes.
         sources: the places that the loader reads.
         column: their column of texts, if the user has named one.
+        output: the tokenizer's file, which must not be among the texts.
     """
 
     text_files: list[tuple[Path, int]]
     sources: list[str]
     column: str | None
+    output: Path
 
 
 def listing(places: Sequence[str], column: str | None, output: Path) -> Corpus:
@@ -58,7 +60,7 @@ def listing(places: Sequence[str], column: str | None, output: Path) -> Corpus:
 
     Raises: UsageError, DataError, OSError.
     """
-    corpus = Corpus([], [], column)
+    corpus = Corpus([], [], column, output)
     for place in places:
         is_url_or_pattern = "://" in place or "{" in place or glob.has_magic(place)
         is_path = os.path.exists(place) or not is_url_or_pattern
@@ -142,6 +144,7 @@ def open_texts(corpus: Corpus, ranks: WorkGroup) -> tuple[Iterator[str], int]:
         index = loader(
             corpus.sources, 1, ranks, columns=corpus.column, split="all", shuffle=False, cache=False
         ).feed.index
+    ranks.on_root(lambda: input_files.require_unlisted([("--output", corpus.output)], index))
     if ranks.rank == 0:
         for warning in index.warnings:
             log.warn(warning)

@@ -13,6 +13,7 @@ hpcai export --from hf gpt-folder --output runs/gpt          # a run's folder, f
 from __future__ import annotations
 
 import json
+import os
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -24,7 +25,7 @@ from hpcai.checkpoint import finding, privacy, weights
 from hpcai.checkpoint.pretrained import config, hub
 from hpcai.checkpoint.weights import Weights
 from hpcai.comm.launch.launcher import launch
-from hpcai.common import log
+from hpcai.common import files, log
 from hpcai.common.arguments import Parser, local_path
 from hpcai.common.options import REQUIRED, flag, option, positional
 from hpcai.common.text import counted, one_line, parse_bytes
@@ -119,7 +120,7 @@ def _export(arguments: Sequence[str] | None) -> str:
         if getattr(args, name) is not None and args.to not in HF_FORMATS:
             given = f"--to {args.to}" if args.to else f"--from {args.origin}"
             raise UsageError(f"{flag(name)}: expected --to hf, got {given}; leave out {flag(name)}")
-    if output.exists():
+    if os.path.lexists(output):
         raise UsageError(f"--output {output} exists; give a new name, or delete it")
     temporary_path = temporary_path_for(output)
     with temporary(temporary_path):
@@ -128,7 +129,7 @@ def _export(arguments: Sequence[str] | None) -> str:
         else:
             _write(args, temporary_path)
             _add_ledger(args.source, args.to, temporary_path)
-        temporary_path.rename(output)
+    files.publish(temporary_path, output)
     return str(output)
 
 

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import glob
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from fnmatch import fnmatch
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 
@@ -23,6 +22,7 @@ from hpcai.data.encoding.spec import DataSpec, column_positions
 from hpcai.data.in_memory import arrays
 from hpcai.data.in_memory.arrays import as_array, as_frame, as_samples, is_frame
 from hpcai.data.in_memory.sparse import CsrMatrix, SparseRows
+from hpcai.data.input_files import data_files
 from hpcai.data.language import text
 from hpcai.data.language.stored_tokenizer import load_tokenizer
 from hpcai.data.source import batch_into, windows
@@ -30,6 +30,9 @@ from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.parallel.predictor import MAX_ELEMENTS
 from hpcai.tools.inference.model import Restored
 from hpcai.train.named_inputs import as_dataset, is_xarray, with_all_inputs, with_all_targets
+
+if TYPE_CHECKING:
+    from hpcai.data.loading.index import SourceIndex
 
 MIN_PART_SIZE = 32
 PART_SIZE = 1 << 13
@@ -66,7 +69,7 @@ class PartedData(NamedTuple):
         bytes_per_token: the mean, for text.
         kept: the columns of a table that go into the output, as Arrow arrays without rows.
         style: how a CSV file is written.
-        would_read: whether a file at this resolved path would be read as samples.
+        source: the index of the files, if the loader reads them.
         sample_coordinates: returns those of the rows, if named; see `sample_times`.
         grid: returns the coordinates of a variable's cells, if the files name their dims.
     """
@@ -77,7 +80,7 @@ class PartedData(NamedTuple):
     bytes_per_token: float = 1.0
     kept: Mapping[str, Any] = {}
     style: CsvStyle = CsvStyle()
-    would_read: Callable[[Path], bool] | None = None
+    source: SourceIndex | None = None
     sample_coordinates: Callable[..., dict[str, Any]] = lambda auxiliary=False: {}
     grid: Callable[[str], dict[str, Any]] | None = None
 
@@ -215,7 +218,7 @@ def _open_files(
         numbered=rows.is_subset and not is_text,
         bytes_per_token=bytes_per_token,
         kept=files.kept,
-        would_read=partial(_is_listed, place, rows.samples.format.suffixes),
+        source=rows.samples,
         sample_coordinates=partial(sample_coordinates, rows.samples),
         grid=rows.grid if hasattr(rows.samples.shards[0].layout, "grid") else None,
     )
@@ -242,14 +245,6 @@ def _part_size(restored: Restored) -> int:
     targets = max(1, restored.inputs.targets)
     size = min(PART_SIZE, max(MIN_PART_SIZE, MAX_ELEMENTS // targets), MAX_PART_VALUES // targets)
     return max(1, size // (restored.inputs.context or 1))
-
-
-def _is_listed(place: str, suffixes: tuple[str, ...], path: Path) -> bool:
-    """Return whether a file at this path would be among the samples of a folder or pattern."""
-    root = Path(place).resolve()
-    if not path.name.lower().endswith(suffixes):
-        return False
-    return path.is_relative_to(root) or fnmatch(str(path), str(root))
 
 
 def _bytes_per_token(first_chunk: Chunk, restored: Restored) -> float:
@@ -332,20 +327,6 @@ def _one_or_all(files: Mapping[str, Sequence[Path]]) -> Any:
     """Return a table's only file, or else its files by split."""
     paths = [path for split in files.values() for path in split]
     return paths[0] if len(paths) == 1 else files
-
-
-def data_files(data: str, folder: str | None) -> list[Path]:
-    """Return the files of a data set by its name; for the loader's sources only their place.
-
-    Raises: UsageError, DataError.
-    """
-    spec = sources.with_kind(data, "csv") or data
-    if sources.uses_loader(spec):
-        return [Path(sources.place_of(spec, folder))]
-    if sources.form_of(spec) == "table":
-        files, _ = sources.table_files(spec, Path(folder) if folder else None)
-        return [path for split in files.values() for path in split]
-    return list(sources.files(spec, Path(folder) if folder else None))
 
 
 Take = Callable[[Array], tuple[Array, Array | None]]

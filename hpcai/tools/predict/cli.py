@@ -8,21 +8,18 @@ continues when you start it again, on any number of ranks; the file appears when
 
 from __future__ import annotations
 
-import json
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from time import perf_counter
 from typing import Any, Literal
 
 from hpcai.comm import Communicator, run_main
 from hpcai.common import log, plots
-from hpcai.common.arguments import Parser, integer, local_path, require_file
+from hpcai.common.arguments import Parser, integer, local_path
 from hpcai.common.options import REQUIRED, option, positional
 from hpcai.data.dataset import unseen_warnings
 from hpcai.errors import UsageError
-from hpcai.tools.inference.rows import data_files
 from hpcai.tools.predict import confusion
 from hpcai.tools.predict.predictions import Predictions, predictions
 
@@ -97,6 +94,7 @@ def _run(comm: Communicator, arguments: Sequence[str]) -> None:
         decimal=options.decimal,
         encoding=options.encoding,
         plot=options.plot,
+        summary=options.summary,
     )
     comm.on_root(lambda: _report(options, predicted, perf_counter() - began))
 
@@ -104,21 +102,10 @@ def _run(comm: Communicator, arguments: Sequence[str]) -> None:
 def _check_options(options: PredictOptions) -> PredictOptions:
     """Check the options before anything is computed, and return them.
 
-    Raises: UsageError, DataError.
+    Raises: UsageError.
     """
     if options.plot:
         plots.require_matplotlib()
-    inputs = data_files(options.data, options.data_dir)
-    flag_of = {path.resolve(): "--data" for path in inputs}
-    outputs = {"--output": options.output, "--summary": options.summary, "--plot": options.plot}
-    for flag, name in outputs.items():
-        if not name:
-            continue
-        path = Path(name).resolve()
-        if path in flag_of:
-            raise UsageError(f"{flag} {name} is the file of {flag_of[path]}; give another name")
-        flag_of[path] = flag
-        require_file(path)
     if options.keep_columns and not options.output:
         raise UsageError(
             "--keep-columns copies columns into the file of --output; give that file too"
@@ -131,7 +118,7 @@ def _check_options(options: PredictOptions) -> PredictOptions:
 
 
 def _report(options: PredictOptions, predicted: Predictions, seconds: float) -> None:
-    """Print the metrics, and write the files of --summary and --plot."""
+    """Print the metrics."""
     for line in unseen_warnings(predicted.unseen):
         log.warn(line, PROGRAM)
     rate = predicted.rows / seconds
@@ -143,9 +130,6 @@ def _report(options: PredictOptions, predicted: Predictions, seconds: float) -> 
         print(f"  no labels      the predictions are not judged{hint}")
     if options.output:
         print(f"  written        {options.output}")
-    if options.summary:
-        Path(options.summary).parent.mkdir(parents=True, exist_ok=True)
-        Path(options.summary).write_text(json.dumps(predicted.summary, indent=2) + "\n")
     sys.stdout.flush()
 
 

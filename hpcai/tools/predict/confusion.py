@@ -82,4 +82,5 @@ def plot(summary: dict[str, Any], path: Path) -> None:
             if count:
                 color = "white" if fractions[i, j] > 0.5 else "black"
                 axes.text(j, i, f"{count:,}", ha="center", va="center", color=color, fontsize=8)
-    figure.savefig(path)
+    # Without a format, matplotlib would add a suffix to a name that has none.
+    figure.savefig(path, format=path.suffix[1:] or "png")

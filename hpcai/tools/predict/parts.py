@@ -21,6 +21,7 @@ from typing import Any, BinaryIO, NamedTuple
 import numpy as np
 
 from hpcai.checkpoint.shards import checksum
+from hpcai.common import files
 from hpcai.common.integers import ceil_div
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.parallel.predictor import Tally
@@ -118,7 +119,7 @@ class FolderStore:
         Returns: the numbers of the finished parts, and the folder for this run's claims, which all
             ranks assign to `claims`.
         """
-        self.folder.mkdir(parents=True, exist_ok=True)
+        self.folder.mkdir(0o700, parents=True, exist_ok=True)  # the output may be private
         (self.folder / "failed").unlink(missing_ok=True)
         self.claims = Path(tempfile.mkdtemp(prefix="taken-", dir=self.folder))
         finished = {int(path.name) for path in self.folder.iterdir() if path.name.isdigit()}
@@ -236,6 +237,7 @@ class FolderStore:
         joined = self.claims / "whole"
         with _open_synced(joined) as file:
             self.format.join(file, columns, sum(part.rows for part in parts), streams)
+        files.keep_permissions(self.output, joined)
         os.replace(joined, self.output)
 
         done = self.folder.with_name(f"{self.folder.name}.done")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -10,10 +11,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.checkpoint import finding
 from hpcai.checkpoint.described import ModelInputs
 from hpcai.comm import WorkGroup, job
-from hpcai.common import log
+from hpcai.common import files, log
+from hpcai.common.arguments import require_file
 from hpcai.common.xp import Array
+from hpcai.data import input_files
 from hpcai.data.dataset import empty_dataset, merged_unseen
 from hpcai.data.encoding.spec import DataSpec
 from hpcai.data.in_memory.rank_rows import require_same
@@ -23,7 +27,7 @@ from hpcai.nn.models import Model
 from hpcai.ops import blas, products
 from hpcai.parallel import mesh as meshes
 from hpcai.tools.inference.model import Restored, restore, with_sparse_kernels
-from hpcai.tools.inference.rows import RowSelection, Subset, data_files, open_on_all
+from hpcai.tools.inference.rows import RowSelection, Subset, open_on_all
 from hpcai.tools.predict import confusion, netcdf
 from hpcai.tools.predict.parts import FolderStore
 from hpcai.tools.predict.tally import MemoryStore, summarize
@@ -68,6 +72,7 @@ def predictions(
     decimal: str | None = None,
     encoding: str | None = None,
     plot: str | Path | None = None,
+    summary: str | Path | None = None,
 ) -> Predictions:
     """Predict all rows of some data. Collective; all ranks give the same arguments.
 
@@ -94,6 +99,7 @@ def predictions(
             default is that of training.
         plot: FILE.png for the confusion matrix, or for the first row's field, its prediction and
             their difference.
+        summary: FILE.json for the metrics.
     Returns: Predictions.
     Raises: CheckpointError, DataError, UsageError, NonFiniteError, OSError, on all ranks alike.
     Cost: a rank holds the model, or its part of it, and a few thousand rows at a time.
@@ -107,6 +113,11 @@ def predictions(
             "give the same on all; comm=comm.split(comm.rank) lets each rank predict rows of its "
             "own",
         )
+    output, plot, summary = (name and os.path.expanduser(name) for name in (output, plot, summary))
+    named = {"--output": output, "--summary": summary, "--plot": plot}
+    outputs = [(option, name) for option, name in named.items() if name]
+    if outputs:
+        comm.on_root(lambda: _require_writable(outputs, checkpoint, data, data_dir))
     user_model = None if model is None else partial(_user_model, model)
     rank_mesh = meshes.mesh(comm, meshes.sizes(mesh, comm.size))
     restored = with_sparse_kernels(restore(checkpoint, rank_mesh, user_model))
@@ -117,30 +128,52 @@ def predictions(
     else:
         keep = [str(name) for name in keep_columns]
     selection = RowSelection(rows, labels, data_dir, keep, decimal or "", encoding or "")
-    predict = partial(_predict, restored, data, top)
+    predict = partial(_predict, restored, data, top, outputs)
     if labels and rows == "all" and is_xarray(data, restored.encoding):
-        return _predict_every_sample(predict, restored, selection, output, plot)
-    return predict(selection, output, plot)
+        predicted = _predict_every_sample(predict, restored, selection, output, plot)
+    else:
+        predicted = predict(selection, output, plot)
+    if summary:
+        comm.on_root(lambda: _write_summary(Path(summary), predicted))
+    return predicted
+
+
+def _require_writable(
+    outputs: Sequence[tuple[str, str | Path]], checkpoint: str, data: Any, data_dir: str | None
+) -> None:
+    """Raise UsageError for an output that cannot be written, or that is an input."""
+    input_files.require_outside(outputs, data, data_dir)
+    for _, name in outputs:
+        require_file(Path(name))
+    for model in (checkpoint, *(finding.newest(checkpoint).record.base_places or ())):
+        files.require_distinct(outputs, [(model, path) for path in finding.local_files(model)])
+
+
+def _write_summary(path: Path, predicted: Predictions) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(json.dumps(predicted.summary, indent=2) + "\n")
 
 
 def _predict(
     restored: Restored,
     data: Any,
     top: int,
+    outputs: Sequence[files.Named],
     selection: RowSelection,
     output: str | Path | None,
     plot: str | Path | None,
 ) -> Predictions:
     comm = restored.mesh.world
     work = PredictionJob(restored, open_on_all(comm, data, restored, selection), top)
+    if source := work.data.source:
+        comm.on_root(lambda: input_files.require_unlisted(outputs, source))
     draws_field = field_plot.is_field(DataSpec.parse(restored.encoding))
     if plot and draws_field:
-        comm.on_all(lambda: _plot_field(work, Path(plot)))
+        comm.on_all(lambda: _plot_field(work, Path(plot).resolve()))
     if output is None:
         predicted = _predict_in_memory(work)
     else:
-        store = _checked_store(work, output, data, selection.folder)
-        predicted = _predict_into_file(work, store, output)
+        predicted = _predict_into_file(work, _open_store(work, output), output)
     if plot and not draws_field:
         comm.on_root(lambda: confusion.plot(predicted.summary, Path(plot)))
     return predicted
@@ -167,22 +200,6 @@ def _predict_every_sample(
     return predict(unlabeled, output, None)._replace(summary=summary)
 
 
-def _checked_store(
-    work: PredictionJob, output: str | Path, data: Any, data_dir: str | None
-) -> FolderStore:
-    """As `_open_store`, unless the output would replace or join the data."""
-    store = _open_store(work, output)
-    if isinstance(data, str):
-        data_paths = [path.resolve() for path in data_files(data, data_dir)]
-        if store.output in data_paths:
-            raise UsageError(f"--output {output} is the file of the data; give another name")
-    if work.data.would_read and work.data.would_read(store.output):
-        raise UsageError(
-            f"--output {output} would be among the files of the data; write it to another folder"
-        )
-    return store
-
-
 def _plot_field(work: PredictionJob, path: Path) -> None:
     restored = work.restored
     if restored.mesh.dp.rank == 0:
@@ -202,7 +219,7 @@ def _open_store(work: PredictionJob, output: str | Path) -> FolderStore:
     identity += [column.array.shape for column in work.empty_columns if column.array.ndim > 1]
     if work.field:  # the parts hold sums of this kind
         identity.append(work.field.pooled)
-    path = Path(os.path.expanduser(output))
+    path = Path(output)
     file_format = None
     if path.suffix == ".nc":
         file_format = netcdf.output_format(DataSpec.parse(work.restored.encoding), work.data)

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hpcai.common import files, plots
-from hpcai.common.arguments import Parser, local_file
+from hpcai.common.arguments import Parser, local_file, require_file
 from hpcai.common.options import option, positional
 from hpcai.common.text import one_line
 from hpcai.errors import DataError, HpcaiError, UsageError
@@ -52,8 +52,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
             return 0
         default_folder = args.run[0] if len(args.run) == 1 else Path()
         output = args.output or default_folder / "report.html"
-        if not args.output and output.is_file():
-            _require_own_page(output)
+        if not args.output:
+            advice = f"give another name as --output, or --output {output} to replace it"
+            files.require_own(output, PAGE_START, advice)
+        inputs = [(f"the run {run.name}", path) for run in runs for path in run.files]
+        files.require_distinct([("--output", output)], inputs)
         _write(output, _render(page, runs))
         _print(f"written: {output}")
     except (HpcaiError, OSError, MemoryError) as error:
@@ -73,16 +76,6 @@ def _render(render: Callable[[Sequence[RunRecord]], str], runs: Sequence[RunReco
         ) from None
 
 
-def _require_own_page(path: Path) -> None:
-    """Raise UsageError if the file is neither a page of hpcai nor empty."""
-    with path.open(encoding="utf-8", errors="replace") as file:
-        if not PAGE_START.startswith(file.read(len(PAGE_START))):
-            raise UsageError(
-                f"{path} exists, and is no report of hpcai; give another name as --output, or "
-                f"--output {path} to replace it"
-            )
-
-
 def _write(path: Path, content: str) -> None:
     """Write the page.
 
@@ -93,6 +86,7 @@ def _write(path: Path, content: str) -> None:
             raise UsageError(
                 f"{path} cannot be written: it is not a regular file; give another --output"
             )
+        require_file(path)
         with files.atomic_write(path.resolve()) as temporary:  # keeps a symbolic link
             # file names need not be valid text
             temporary.write_text(content, encoding="utf-8", errors="replace")

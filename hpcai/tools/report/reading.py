@@ -52,6 +52,7 @@ class RunRecord(NamedTuple):
         steps: a curve for each field of the metrics.
         events: as in events.jsonl.
         summary: empty unless a start of the run has ended successfully.
+        files: from which these were read.
     """
 
     name: str
@@ -59,6 +60,7 @@ class RunRecord(NamedTuple):
     events: list[dict[str, Any]]
     summary: dict[str, Any]
     throughput: Throughput = Throughput()
+    files: Sequence[Path] = ()
 
     def curve(self, name: str) -> Curve:
         """Return the curve of a field; it is empty if no step has the field."""
@@ -170,7 +172,8 @@ def read(folder: Path) -> RunRecord:
             raise DataError(f"{folder} has no {METRICS}")
         raise DataError(f"{metrics}, the run's metrics, is missing")
     steps, throughput = _read_metrics(metrics, COLUMNS if run.is_training else None)
-    return run._replace(steps=steps, throughput=throughput)
+    files = [metrics, folder / EVENTS, folder / SUMMARY]
+    return run._replace(steps=steps, throughput=throughput, files=files)
 
 
 def _read_metrics(path: Path, wanted: Sequence[str] | None) -> tuple[dict[str, Curve], Throughput]:

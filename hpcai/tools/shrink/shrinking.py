@@ -135,7 +135,7 @@ def _validate(
             flags = [f"--{name}" for name, method in METHODS.items() if option in method.options]
             owners = " and ".join(flags) or "no method"
             raise UsageError(f"{flag(option)} is for {owners}; leave it out")
-    if output.exists():
+    if os.path.lexists(output):
         raise UsageError(f"--output {output} exists; give a new name, or delete it")
     values = {
         name: read(name, option.read, options[name]) if name in options else option.default

@@ -107,7 +107,7 @@ class FolderUndo:
         named = [folder / name for folder in self._folders for name in names]
         return [
             *named,
-            *outputs.files(self._settings),
+            *(path for _, path in outputs.files(self._settings)),
             *_children(outputs.tensorboard_folder(self._settings)),
         ]
 

@@ -20,6 +20,7 @@ import numpy as np
 
 from hpcai.common import environment
 from hpcai.common.arguments import usage_error
+from hpcai.common.files import require_distinct
 from hpcai.common.option_migration import RENAMED
 from hpcai.common.options import declaration_of, flag
 from hpcai.common.text import did_you_mean, short_repr
@@ -33,6 +34,9 @@ PATH_READERS = (readers.path, readers.textfile, readers.resume_source)
 
 MAY_HOLD_PATHS = ("data", "model", "optimizer", "compress")
 """Options whose value may be KIND:PATH or file.py:function."""
+
+OUTPUT_FILES = ("metrics_file", "metrics_textfile", "trace_file")
+"""Options that name a file to write."""
 
 
 def parse(arguments: Sequence[str]) -> Options:
@@ -118,6 +122,9 @@ def collect(
         values[name] = _read(kind, name, value, f"${variable(name)}")
     for name, value in flags.items():
         values[name] = _read(kind, name, value, flag(name))
+    outputs = [(flag(name), values.get(name)) for name in OUTPUT_FILES]
+    if paths:  # checked here, since the options do not record these files
+        require_distinct(outputs, [("--config", path) for path in paths])
     return values, print_only
 
 

@@ -56,7 +56,7 @@ def draft(
 def finalize(settings: TrainingSettings, dataset: Dataset, comm: Communicator) -> TrainingSettings:
     """Return the final settings, once the folder is locked. Collective among training ranks."""
     comm.on_root(settings.origins.refresh)
-    comm.on_root(lambda: outputs.require_writable(settings))
+    comm.on_root(lambda: outputs.require_writable(settings, dataset))
     settings = with_kept_zeros(settings, comm)
     memory_check.require(settings, dataset, comm)
     if settings.weights:

@@ -92,7 +92,7 @@ def _rehearse(settings: TrainingSettings, comm: Communicator) -> None:
     finds_lr = settings.find_lr
     comm.on_root(settings.origins.folder.require_checkpoint)
     if finds_lr:
-        comm.on_root(lambda: outputs.require_writable(settings))
+        comm.on_root(lambda: outputs.require_writable(settings, dataset))
     settings = resolve.with_kept_zeros(settings, comm)
     account = {}
     if finds_lr:

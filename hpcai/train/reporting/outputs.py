@@ -1,4 +1,4 @@
-"""The files that a run writes, and a check that each can be written."""
+"""The files that a run writes, and a check that each can be written and is no input."""
 
 from __future__ import annotations
 
@@ -7,14 +7,21 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from hpcai.checkpoint import finding, privacy
 from hpcai.checkpoint.pretrained import hub
 from hpcai.common.arguments import require_file
-from hpcai.data import sources
+from hpcai.common.files import Named, atomic_write, require_distinct, require_own
+from hpcai.common.options import flag
+from hpcai.data import input_files, sources
 from hpcai.data.language.text import FILE
 from hpcai.errors import UsageError
+from hpcai.train.options import own_name
+from hpcai.train.options.options import Options
+from hpcai.train.options.parser import OUTPUT_FILES
 from hpcai.train.settings import TrainingSettings
 
 if TYPE_CHECKING:
+    from hpcai.data.dataset import Dataset
     from hpcai.data.language.chat import ChatTemplate
 
 
@@ -24,24 +31,27 @@ def metrics_path(settings: TrainingSettings) -> Path:
     return Path(metrics_file) if metrics_file else settings.folder / "metrics.jsonl"
 
 
-def files(settings: TrainingSettings) -> list[Path]:
-    """Return all files that a run writes, except checkpoints."""
-    folder = settings.folder
+def files(settings: TrainingSettings) -> list[tuple[str, Path]]:
+    """Return all files that a run writes, except checkpoints, with the options that place them."""
     if settings.find_lr:
-        paths = [folder / "find-lr.json"]
-        if settings.plot:
-            paths.append(folder / "find-lr.png")
-        return paths
-    paths = [folder / "summary.json", folder / "events.jsonl", metrics_path(settings)]
-    if settings.metrics_textfile:
-        paths.append(Path(settings.metrics_textfile))
-    if settings.trace_file:
-        paths.append(Path(settings.trace_file))
+        names = ["find-lr.json", "find-lr.png"] if settings.plot else ["find-lr.json"]
+        return [("--run-dir", settings.folder / name) for name in names]
+    names = ["summary.json", "events.jsonl"]
+    if not settings.metrics_file:
+        names.append("metrics.jsonl")
     if settings.plot:
-        paths.append(folder / "loss.png")
-        if settings.trace_file:
-            paths.append(Path(settings.trace_file).with_suffix(".png"))
-    return paths
+        names += ["loss.png", "field.png"]
+    in_folder = [("--run-dir", settings.folder / name) for name in names]
+    return _named_files(settings) + in_folder
+
+
+def _named_files(settings: TrainingSettings) -> list[tuple[str, Path]]:
+    """Return the files that the user has placed, with the picture beside the trace."""
+    paths = {flag(name): getattr(settings, name) for name in OUTPUT_FILES}
+    named = [(option, Path(path)) for option, path in paths.items() if path]
+    if settings.plot and settings.trace_file:
+        named.append(("--trace-file's picture", Path(settings.trace_file).with_suffix(".png")))
+    return named
 
 
 def tensorboard_folder(settings: TrainingSettings) -> Path:
@@ -49,8 +59,8 @@ def tensorboard_folder(settings: TrainingSettings) -> Path:
     return settings.folder / "tensorboard"
 
 
-def require_writable(settings: TrainingSettings) -> None:
-    """Raise UsageError now for a file that the run could not write later. Call it on rank 0."""
+def require_writable(settings: TrainingSettings, dataset: Dataset) -> None:
+    """Raise UsageError now for a file that the run could not or must not write. On rank 0."""
     weights_folder = hub.folder_of(settings.weights) if settings.weights else None
     folders = {
         "--run-dir": settings.run_dir,
@@ -62,25 +72,64 @@ def require_writable(settings: TrainingSettings) -> None:
                 f"{name} {folder} is the folder of --weights, whose files the run would replace; "
                 "give another one"
             )
-    named_files = {"--metrics-file": settings.metrics_file, "--trace-file": settings.trace_file}
-    for name, file in named_files.items():
-        if file and _is_data_file(file, settings):
-            raise UsageError(f"{name} {file} is the file of --data; give another name")
-    paths = [Path(os.path.realpath(path)) for path in files(settings)]
-    for i, path in enumerate(paths):
-        if path in paths[:i]:
-            raise UsageError(
-                f"two of the run's files would be {path}; give --metrics-file and --trace-file "
-                "different files"
-            )
-        require_file(path)
+    written = files(settings)
+    require_distinct(written)
+    for _, path in written:
+        require_file(Path(os.path.realpath(path)))
+    _require_no_data(written, settings, dataset)
+    # The run's own files may be those of --weights or --resume, since a fresh run moves them aside.
+    if named := [output for output in _named_files(settings) if output[1].name != "metrics.jsonl"]:
+        later = [("--run-dir", settings.folder / name) for name in (FILE, privacy.FILE)]
+        require_distinct(named, [*model_files(settings), *later])
+    if settings.plot and settings.trace_file:
+        from hpcai.train.reporting import trace
+
+        picture = Path(settings.trace_file).with_suffix(".png")
+        require_own(picture, trace.MARK, "move it, or give another --trace-file")
 
 
-def _is_data_file(file: str, settings: TrainingSettings) -> bool:
-    if not sources.find(settings.data):  # arrays from Python
-        return False
-    place = sources.place_of(settings.data, settings.data_dir)
-    return os.path.isfile(place) and os.path.isfile(file) and os.path.samefile(place, file)
+def _require_no_data(
+    written: Sequence[tuple[str, Path]], settings: TrainingSettings, dataset: Dataset
+) -> None:
+    """Raise UsageError if one of the run's files is a file of the data, or would become one."""
+    indexes = [part.feed.index for part in dataset.samples or () if hasattr(part, "feed")]
+    places = [place for index in indexes for place in index.places]
+    data = own_name.value_of(settings.data)
+    if not own_name.is_own(settings.data):
+        data = settings.data
+        places.append(sources.place_of(data, settings.data_dir))
+    # Listings leave out the folder of a run, unless the data lie in that very folder.
+    folder = settings.folder.resolve()
+    if not any(Path(place).resolve().is_relative_to(folder) for place in places):
+        written = [
+            (option, path)
+            for option, path in written
+            if option != "--run-dir" or path.resolve().parent != folder
+        ]
+    if written:
+        input_files.require_outside(written, data, settings.data_dir)
+        for index in indexes:
+            input_files.require_unlisted(written, index)
+
+
+def model_files(options: Options) -> list[Named]:
+    """Return the files from which a run takes its model, its tokenizer and its code."""
+    places = {
+        "--weights": options.weights,
+        "--teacher": options.teacher,
+        "--resume": None if options.resume in ("auto", "never") else options.resume,
+        "--tokenizer": options.tokenizer,
+        "--run-dir": options.run_dir,
+        "--checkpoint-dir": options.checkpoint_dir,
+    }
+    inputs: list[Named] = [("--tokenizer", options.tokenizer)]
+    for option, place in places.items():
+        if place:
+            inputs += [(option, path) for path in finding.local_files(place)]
+    for name in (options.model or "", options.optimizer, options.data, *options.codecs):
+        if own_name.is_name(name):
+            inputs.append((name, name.rpartition(":")[0]))
+    return inputs
 
 
 def tokenizer_files(path: Path | None, template: ChatTemplate | None = None) -> dict[str, bytes]:
@@ -125,6 +174,5 @@ def write_tokenizer(contents: Mapping[str, bytes], folders: Sequence[Path]) -> N
             if target.is_file() and target.read_bytes() == content:
                 continue
             target.parent.mkdir(parents=True, exist_ok=True)
-            temporary = target.with_name(f".{target.name}.writing")
-            temporary.write_bytes(content)
-            temporary.replace(target)
+            with atomic_write(target) as temporary:
+                temporary.write_bytes(content)

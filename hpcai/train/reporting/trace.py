@@ -17,6 +17,9 @@ from hpcai.parallel.schedules import TimedAction
 from hpcai.train.replica import Replica
 from hpcai.train.reporting import curve
 
+MARK = "hpcai timeline"
+"""In a picture's metadata, so that a later run can tell it from a user's of the same name."""
+
 COLORS = {"F": "tab:blue", "B": "tab:green", "I": "tab:cyan", "W": "tab:olive"}
 NAMES = {"F": "forward", "B": "backward", "I": "backward, input", "W": "backward, weights"}
 
@@ -125,7 +128,7 @@ def plot(path: Path, timelines: list[list[TimedAction]], title: str) -> None:
     )
     axes.set(xlabel="ms", ylabel="rank", yticks=range(len(timelines)))
     curve.set_title(axes, title)
-    figure.savefig(path, dpi=130)
+    figure.savefig(path, dpi=130, metadata={"Software": MARK})
 
 
 def draw(axes: Any, timelines: list[list[TimedAction]], end: float) -> None:

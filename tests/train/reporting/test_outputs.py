@@ -3,10 +3,14 @@ opens them.
 """
 
 import os
+from pathlib import Path
 
+import numpy as np
 import pytest
 
+import hpcai
 from hpcai.comm import threads
+from hpcai.data import sources
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.tools.export.gpt2 import bytes_tokenizer
 from hpcai.train import loop
@@ -19,7 +23,7 @@ pytestmark = pytest.mark.usefixtures("clean_environment")
 
 
 def require_writable(options):
-    outputs.require_writable(TrainingSettings.of(options))
+    outputs.require_writable(TrainingSettings.of(options), sources.digits())
 
 
 def folder(path):
@@ -82,13 +86,13 @@ PLACES = {
         ["--metrics-file", "x", "--trace-file", "./x"],
         "y",
         file,
-        "two of the run's files would be",
+        "is the file of --trace-file",
     ),
     "metrics are the summary": (
         ["--metrics-file", "run/summary.json"],
         "y",
         file,
-        "summary.json; give --metrics-file",
+        "summary.json is the file of --run-dir",
     ),
 }
 
@@ -150,16 +154,121 @@ def test_a_folder_that_is_read_only_is_refused(tmp_path, monkeypatch):
         require_writable(parser.parse(["--run-dir", str(tmp_path / "run")]))
 
 
-@pytest.mark.parametrize("flag", ["--metrics-file", "--trace-file"])
-def test_an_output_that_is_the_file_of_the_data_is_refused(tmp_path, monkeypatch, flag):
+TABLE = "a,label\n" + "".join(f"{i % 7}.5,{'xy'[i % 2]}\n" for i in range(40))
+ROWS = "".join(f'{{"x": {i}.5, "label": {i % 2}}}\n' for i in range(40))
+MODEL = """from hpcai import nn
+
+def model(data):
+    layer = nn.linear("out", outputs=data.outputs)
+    return nn.sequential("mine", layer, inputs=data.shape, loss=nn.softmax_cross_entropy())
+"""
+
+
+def train(flags):
+    options = parser.parse(["--steps=1", "--batch=8", "--run-dir=run", *flags.split()])
+    return fit(options, threads.alone())
+
+
+@pytest.fixture
+def inputs(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    rows = "".join(f'{{"x": {i}, "label": {i % 2}}}\n' for i in range(100))
-    (tmp_path / "rows.jsonl").write_text(rows)
-    flags = f"--data rows.jsonl --label-column label --batch 8 --steps 2 --run-dir run {flag}"
-    options = parser.parse([*flags.split(), str(tmp_path / "rows.jsonl")])
-    with pytest.raises(UsageError, match=f"{flag} .* is the file of --data"):
-        threads.run(1, lambda comm: fit(options, comm))
-    assert (tmp_path / "rows.jsonl").read_text() == rows
+    texts = {
+        "run.yaml": "lr: 0.01\n",
+        "mine.py": MODEL,
+        "one.csv": TABLE,
+        "tables/train.csv": TABLE,
+        "tables/test.csv": TABLE.replace(".5", ".25"),
+        "rows/a.jsonl": ROWS,
+        "far.jsonl": ROWS.replace(".5", ".25"),
+        "events.jsonl": ROWS,
+        "figure.png": "the user's",
+        "job.key": "secret",
+    }
+    for name, text in texts.items():
+        Path(name).parent.mkdir(exist_ok=True)
+        Path(name).write_text(text)
+    Path("rows/b.jsonl").symlink_to("../far.jsonl")
+    Path("soft").symlink_to("tables/test.csv")
+    Path("hard").hardlink_to("mine.py")
+    monkeypatch.setenv("HPCAI_JOB_KEY_FILE", "job.key")
+    return tmp_path
+
+
+@pytest.mark.parametrize(
+    ("flags", "words"),
+    [
+        ("--config run.yaml --metrics-file rows/../run.yaml", "is the file of --config"),
+        ("--data one.csv --model mine.py:model --metrics-file mine.py", "is the file of"),
+        ("--data one.csv --model mine.py:model --trace-file hard", "is the file of"),
+        ("--metrics-file job.key", "HPCAI_JOB_KEY_FILE"),
+        ("--data one.csv --trace-file one.csv", "is the file of --data"),
+        ("--data csv:tables --metrics-file tables/test.csv", "is the file of --data"),
+        ("--data tables/*.csv --metrics-file soft", "is the file of --data"),
+        ("--data csv:tables --metrics-file tables/new.jsonl", "among the files of the data"),
+        ("--data data-files:rows --metrics-file far.jsonl", "is the file of --data"),
+        ("--data data-files:rows/*.jsonl --metrics-file rows/c.jsonl", "among the files"),
+        ("--data events.jsonl --run-dir .", "is the file of --data"),
+        ("--trace-file figure.json --plot", "figure.png exists, and hpcai has not written it"),
+    ],
+)
+def test_an_output_that_is_or_would_become_an_input_is_refused(inputs, flags, words):
+    if "--plot" in flags:
+        pytest.importorskip("matplotlib")
+    if "--data" in flags:
+        flags += " --label-column label"
+    before = contents(inputs)
+    with pytest.raises(UsageError, match=words):
+        train(flags)
+    assert {path: content for path, content in contents(inputs).items() if content} == {
+        path: content for path, content in before.items() if content
+    }
+
+
+@pytest.mark.parametrize("option", ["--weights", "--teacher", "--resume"])
+def test_an_output_that_is_a_file_of_another_model_is_refused(inputs, option):
+    train("--model softmax --run-dir old")
+    manifest = next(Path("old/checkpoints").glob("*/manifest.json"))
+    with pytest.raises(UsageError, match=f"is the file of {option}"):
+        train(f"--model softmax {option} old --trace-file {manifest}")
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--data data-files:rows --run-dir rows/run",
+        "--data data-files:rows/*.jsonl --metrics-file rows/logs/m.jsonl",
+        "--data csv:tables --metrics-file tables/m.log --trace-file t.json --plot",
+    ],
+)
+def test_outputs_that_are_no_samples_may_lie_among_the_data(inputs, flags):
+    if "--plot" in flags:
+        pytest.importorskip("matplotlib")
+    first, second = (train(f"--label-column label --model softmax {flags}") for _ in range(2))
+    assert first["test_loss"] == second["test_loss"]
+
+
+def test_a_private_run_stays_private(inputs):
+    train("--model softmax")
+    modes = {"run/summary.json": 0o600, "run/metrics.jsonl": 0o640, "run/checkpoints": 0o700}
+    for name, mode in modes.items():
+        Path(name).chmod(mode)
+    train("--model softmax --resume auto --steps 2")
+    assert {name: Path(name).stat().st_mode & 0o777 for name in modes} == modes
+    train("--model softmax")
+    assert Path("run/previous-1/checkpoints").stat().st_mode & 0o777 == 0o700
+
+
+def test_saved_parameters_keep_mode_and_link_and_spare_the_data(inputs):
+    x = np.random.default_rng(0).normal(size=(40, 3))
+    np.savez("data.npz", x=x, y=x[:, 0] > 0)
+    trained = hpcai.fit("softmax", "data.npz", comm=threads.alone(), steps=1, batch=8)
+    Path("private").touch(0o600)
+    Path("weights.npz").symlink_to("private")
+    trained.save("weights.npz")
+    assert Path("private").stat().st_mode & 0o777 == 0o600
+    assert np.load("private").keys() == trained.parameters.keys()
+    with pytest.raises(UsageError, match="is the file of data"):
+        trained.save("data.npz")
 
 
 @pytest.mark.slow
