@@ -47,6 +47,11 @@ _HIDDEN = re.compile(r"/(\.[^/]*|(_temporary|__MACOSX)(?=/)|cache-[0-9a-f]{16}[^
 _UNDERSCORED = re.compile(r"/(_[^/=]*((?=/)|\.(parquet|arrow|feather)$))")
 """The names that pyarrow and Spark skip."""
 
+_UNFINISHED = re.compile(
+    r"(.*)\.(part|partial|incomplete|crdownload|xz|zip|7z|gz|bz2|zstd?|lz4)", re.IGNORECASE
+)
+"""The name of a file that is still being downloaded, or that is yet to be unpacked."""
+
 _TABLE_LOG = re.compile(r"/(_delta_log/|\.hoodie(/|$)|metadata/[^/]*\.metadata\.json$)")
 _RANGE = re.compile(r"\{(\d+)\.\.(\d+)\}")
 _NUMBER = re.compile(r"[0-9a-f]{20,}|(\d+)(\.\d+|)")
@@ -85,7 +90,7 @@ class Listing:
         notes: the left-out files that may be a format's metadata.
         missing: by name, those of `files` that do not exist, each with the reason to expect it.
         counts: by name, a file's number of samples, and the metadata file that states it.
-        doubts: warnings about files that are read although they may be stale.
+        doubts: warnings about Parquet's _metadata, where it is stale or damaged.
         remarks: the format's warnings, one for each subject.
         partitions: the columns whose values are in folder names.
     """
@@ -123,6 +128,7 @@ class Listing:
             self.files = with_splits(self.files, by_folder)
             return
         self._drop_links({entry.path: entry.real for entry in entries if entry.real})
+        self._require_available({entry.path for entry in entries if not entry.size})
         if by_folder:
             self.files = folders.at_class_level(with_splits(self.files, by_folder))
             return
@@ -132,6 +138,13 @@ class Listing:
             if options.verify or self.format_class is not Parquet:  # its _metadata is optional
                 raise
             self.doubts.append(str(error))
+        if unlisted := self.left_out.get("that _metadata does not list"):
+            # Dask leaves such files out, and pyarrow reads them.
+            self._refuse(
+                f"expected only the files that _metadata lists, got {unlisted[0].path} too; to "
+                "read all files, give a pattern such as 'FOLDER/**/*.parquet', or else remove the "
+                "unlisted ones"
+            )
         self._drop_packed_copies()
         self._follow_totals()
         self.files = with_splits(self.files, by_folder)
@@ -224,10 +237,8 @@ class Listing:
         self._drop(
             NOTES, lambda file: file.name not in names and table.is_note(file, self.format_class)
         )
-        self._drop(
-            f"that are not {self.format_class.name} of a known type",
-            lambda file: file.name not in names,
-        )
+        self._other_type = f"that are not {self.format_class.name} of a known type"
+        self._drop(self._other_type, lambda file: file.name not in names)
         self.notes = [file for file in self.left_out[NOTES] if file.path not in underscored]
         for file in hidden:
             base = file.basename.lower()
@@ -254,6 +265,34 @@ class Listing:
                 kept = (originals or group)[0]
                 links.update(file.path for file in group if file is not kept)
         self._drop("that are links to other files of the source", lambda file: file.path in links)
+
+    def _require_available(self, empty: set[str]) -> None:
+        """Refuse files that only stand for samples, such as a link to an unmounted disk.
+
+        empty: the paths that were listed without bytes.
+        """
+        dangling = {path for path in empty if os.path.islink(path) and not os.path.exists(path)}
+        for file in self.files:
+            if file.path in dangling and not self._options.resumes:
+                self.missing[file.name] = "expected a file, got a link that leads nowhere"
+        names = {unpacked_name(file.name) for file in self.files}
+        for file in self.left_out.get(self._other_type, ()):
+            if file.path in dangling:
+                self._refuse(f"{file.path} is a link that leads nowhere; restore or remove it")
+            match = _UNFINISHED.fullmatch(file.name)
+            if not match or unpacked_name(match[1]) in names:
+                continue
+            inner = _ending_in([file._replace(name=match[1])], self.format_class.suffixes)
+            if inner and not table.is_note(inner[0], self.format_class):
+                self._refuse(
+                    f"{file.path}: expected {self.format_class.name}, got a packed or unfinished "
+                    "file; unpack or finish it, or choose the other files by a pattern"
+                )
+
+    def _refuse(self, message: str) -> None:
+        """Raise DataError, unless the files are those of a resumed run."""
+        if not self._options.resumes:
+            raise DataError(printable(message))
 
     def _drop_packed_copies(self) -> None:
         """Of a.jsonl and a.jsonl.gz, keep the name that sorts first."""
@@ -290,9 +329,7 @@ class Listing:
                 name for name in record.entries if name not in present and name not in dropped
             )
             for file in self._in_scope((record.file, name) for name in absent):
-                self._add_missing(
-                    file, f"expected this file, which {record.file.path} lists, got none"
-                )
+                self._add_missing(file, f"which {record.file.path} lists")
         for reason in sorted(set(stale.values())):
             self._drop(
                 reason,
@@ -300,19 +337,10 @@ class Listing:
             )
 
     def _follow_totals(self) -> None:
-        """Note the shards that a series such as 00003-of-00008 lacks.
-
-        They can be missing only from a folder, since a pattern may choose a part.
-        """
+        """Note the shards that a series such as 00003-of-00008 lacks."""
         unnamed = [file for file in self.files if self._places[file.path] != location(file.path)]
-        for file in self._in_scope(records.absent_by_total(unnamed, self._doubt)):
-            if file.path.startswith(f"{self._places[file.path]}/"):
-                advice = "a pattern such as FOLDER/* takes a part of a series"
-                self._add_missing(
-                    file, f"expected this file by the names of the others, got none ({advice})"
-                )
-            else:
-                self._gaps.append(file)
+        for file in self._in_scope(records.absent_by_total(unnamed, self._refuse)):
+            self._add_missing(file, "which the names of the others state")
 
     def _in_scope(self, absent: Iterator[tuple[DataFile, str]]) -> list[DataFile]:
         """Return the absent files that the user's path or pattern would have matched.
@@ -330,17 +358,15 @@ class Listing:
                 files.append(DataFile(path, name, size=0))
         return files
 
-    def _doubt(self, message: str) -> None:
-        if self._options.verify:
-            raise DataError(message)
-        self.doubts.append(message)
-
     def _add_missing(self, file: DataFile, reason: str) -> None:
-        """Note an absent shard. A user may want only a part, so usually this is just a warning."""
-        if not (self._options.verify or self._options.skip_broken or self.format_class is Mds):
+        """Note an absent shard, which is broken for those who read its split."""
+        if self._options.resumes and self.format_class is not Mds:
             self._gaps.append(file)
         elif file.name not in self.missing:
-            self.missing[file.name] = reason
+            self.missing[file.name] = (
+                f"expected this file, {reason}, got none (to take only some shards, give a pattern "
+                "or a range such as {00000..00002} that does not match it)"
+            )
             self.files.append(file)
 
     @property
@@ -457,6 +483,9 @@ def files_by_split(
     )
     options = ReadOptions(block_limit=0, listing=rule, is_ordered=True)
     listing = Listing([place], options, Storage(), format_class)
+    for file in listing.files:
+        if file.name in listing.missing:
+            raise DataError(printable(f"{file.path}: {listing.missing[file.name]}"))
     splits = each_split(listing) if listing.files else []
     paths = {split or ALL: [file.path for file in listing.of_split(split)] for split in splits}
     return paths, list(listing.warnings(splits))

@@ -19,9 +19,12 @@ from hpcai.errors import DataError
 
 _STATE = "state.json"
 _OF_TOTAL = re.compile(
-    r"(?P<prefix>.*?)(?P<number>\d{1,6})[-_]of[-_](?P<total>\d{1,6})"
+    r"(?P<prefix>.*)(?<!\d)(?P<number>\d{1,6})[-_. ]?(?i:of)[-_. ]?(?P<total>\d{1,6})"
     r"(?:-[0-9a-f]{16})?(?!\d)(?P<suffix>[^/]*)"
 )
+"""The name of a file or a folder that states its number and the total."""
+
+_YEAR = re.compile(r"(19|20)\d\d")
 _NUMBERED = re.compile(r"(?P<prefix>.*?)(?<!\d)(?P<number>\d{1,9})(?P<suffix>\.[^/]*)")
 _STREAM_END = b"\xff\xff\xff\xff\0\0\0\0"
 
@@ -143,24 +146,30 @@ def absent_by_total(
     report: gets a message for a series that seems to be written twice.
     """
     all_series = _series_with_totals(files, report)
-    base_counts = collections.Counter(
-        os.path.basename(match[0]) for members in all_series for _, match in members.values()
-    )
+    in_group = collections.defaultdict(list)
+    for members in all_series:
+        for number, (_, match) in members.items():
+            for group in _groups_of(match):
+                in_group[group].append(number)
+    # A group in which no number repeats is one series.
+    wider = {group: {*each} for group, each in in_group.items() if len({*each}) == len(each)}
     for members in all_series:
         file, match = next(iter(members.values()))
+        found = max([members, *(wider.get(group, ()) for group in _groups_of(match))], key=len)
         total = int(match["total"])
-        numbers = range(1, total + 1) if total in members else range(total)
-        is_unique = all(
-            base_counts[os.path.basename(member[0])] == 1 for _, member in members.values()
-        )
-        for number in numbers:
-            if number in members:
-                continue
-            name = _renumbered(file.name, match, number)
-            # Several folders may divide one series among them.
-            is_elsewhere = is_unique and base_counts[os.path.basename(unpacked_name(name))] > 0
-            if not is_elsewhere:
-                yield file, name
+        if len(found) < total:
+            numbers = range(1, total + 1) if total in found else range(total)
+            yield from ((file, _renumbered(file.name, match, n)) for n in numbers if n not in found)
+
+
+def _groups_of(match: re.Match[str]) -> list[tuple[str, ...]]:
+    """Return the groups of names that may be one series with this one.
+
+    Several folders may divide a series, and names may have an id before or after their number.
+    """
+    folder, stem = os.path.split(match["prefix"])
+    parts = (stem, match["suffix"]), (folder, stem, ""), (folder, "", match["suffix"])
+    return [(match["total"], *part) for part in parts]
 
 
 _Series = dict[int, tuple[DataFile, re.Match[str]]]
@@ -171,13 +180,14 @@ def _series_with_totals(files: Iterable[DataFile], report: Callable[[str], None]
     """Group the files with names like a-00000-of-00008 into series."""
     series: dict[tuple[str, str], _Series] = collections.defaultdict(dict)
     for file in files:
-        match = _OF_TOTAL.fullmatch(unpacked_name(file.name))
-        if not match:
+        match = _OF_TOTAL.match(unpacked_name(file.name))
+        if not match or (number := int(match["number"])) > int(match["total"]):
+            continue
+        if _YEAR.fullmatch(match["total"]) and len(match["number"]) < 4:  # week_12_of_2023
             continue
         members = series[match["prefix"], match["suffix"]]
-        number = int(match["number"])
         other = None  # a file that cannot be in one series with this one
-        if number in members:
+        if number in members and members[number][1][0] != match[0]:  # not in one shard's folder
             other, _ = members[number]
         elif members:
             first_file, first_match = next(iter(members.values()))
@@ -201,7 +211,7 @@ def absent_by_number(files: list[DataFile]) -> Iterator[tuple[DataFile, str]]:
     series: dict[tuple[str, str], list[tuple[int, DataFile]]] = collections.defaultdict(list)
     for file in files:
         match = _NUMBERED.fullmatch(unpacked_name(file.inner))
-        if match and not re.search("=|[-_]of[-_]", file.name):
+        if match and "=" not in file.name and not _OF_TOTAL.match(file.name):
             series[match["prefix"], match["suffix"]].append((int(match["number"]), file))
     for pairs in series.values():
         members = dict(pairs)

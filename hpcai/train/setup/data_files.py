@@ -124,13 +124,13 @@ def dataset(
     warnings: list[str] = []
     notes: list[str] = []
 
-    def open_splits(rule: str) -> list[FileSource]:
+    def open_splits(rule: str, resumes: bool) -> list[FileSource]:
         warnings.clear()
         notes.clear()
         if loaders:
             return _sources_of_loaders(loaders, settings, comm, rule, fills, warnings)
         axes = _axes(settings, like, bool(resumed))
-        return _open(settings, comm, vocabulary, rule, fills, warnings, notes, axes)
+        return _open(settings, comm, vocabulary, rule, fills, warnings, notes, axes, resumes)
 
     like = migration.encoding_of(resumed or parent)
     stored = resumed.get("data") or {}
@@ -234,9 +234,12 @@ def _axes(
 
 
 def _with_stored_files(
-    open_splits: Callable[[str], list[FileSource]], rule: str, stored: Contents
+    open_splits: Callable[[str, bool], list[FileSource]], rule: str, stored: Contents
 ) -> list[FileSource]:
-    """Open the splits by the listing that gives a resumed run's files, or else by `rule`."""
+    """Open the splits by the listing that gives a resumed run's files, or else by `rule`.
+
+    open_splits: takes the `listing` and the `resumes` of ReadOptions.
+    """
     from hpcai.data.loading.formats.format import LISTINGS, UNFILTERED
     from hpcai.data.loading.training import SPLIT_NAMES
 
@@ -246,10 +249,10 @@ def _with_stored_files(
         likeliest = rule if FILE_CHECKSUMS in stored else UNFILTERED
         for candidate in dict.fromkeys((likeliest, *LISTINGS)):
             with contextlib.suppress(DataError, UsageError):
-                parts = open_splits(candidate)
+                parts = open_splits(candidate, True)
                 if [part.feed.index.fingerprint for part in parts] == expected:
                     return parts
-    return open_splits(rule)
+    return open_splits(rule, False)
 
 
 def _vocabulary(settings: TrainingSettings, tokens: Tokens) -> int:
@@ -283,6 +286,7 @@ def _open(
     warnings: list[str],
     notes: list[str],
     axes: dict[str, Any] | None,
+    resumes: bool,
 ) -> list[FileSource]:
     """Open the splits of --data KIND:PATH, within one memory limit. Collective.
 
@@ -318,6 +322,7 @@ def _open(
         listing=rule,
         fills=fills or DEFAULT_FILLS,
         axes=axes,
+        resumes=resumes,
     )
     if vocabulary:
         reading = reading._replace(
@@ -339,7 +344,7 @@ def _open(
             "model never sees the whole grid. To train on whole grids, give --data several, such "
             "as one for each time step."
         )
-        return _open(settings, comm, vocabulary, rule, fills, warnings, notes, axes=None)
+        return _open(settings, comm, vocabulary, rule, fills, warnings, notes, None, resumes)
     indexes = {name: survey.intact_index(split, ranks, warnings) for name, split in indexes.items()}
     validation = settings.reading.validation
     divide = functools.partial(held_out.divide, indexes, validation, settings.test_fraction)

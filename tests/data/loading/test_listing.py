@@ -93,11 +93,11 @@ def test_lines_with_other_endings_are_read_once_or_named(tmp_path):
         "b.json": b'{"id": 1}\n{"id": 2}\n',
     }
     for name, content in (
-        contents | {"c.jsonl.xz": lzma.compress(first), "dataset_info.json": b"{}"}
+        contents | {"a.jsonl.xz": lzma.compress(first), "dataset_info.json": b"{}"}
     ).items():
         (tmp_path / name).write_bytes(content)
     with (
-        pytest.warns(UserWarning, match="1 file .*c.jsonl.xz"),
+        pytest.warns(UserWarning, match="1 file .*a.jsonl.xz"),
         pytest.warns(UserWarning, match="copies .*a.jsonl.gz"),
     ):
         assert ids(tmp_path) == [0, 1, 2]
@@ -281,11 +281,67 @@ def test_a_series_with_a_total_is_complete_and_of_one_run(tmp_path, first):
     assert ids(tmp_path / f"a-0000{first}-*") == ids(tmp_path / names[0]) == [0]
     (tmp_path / names[1]).unlink()
     assert files.command("verify", tmp_path) == 1
-    for source, skip_broken in ((tmp_path, True), (tmp_path, False), (tmp_path / "*", False)):
-        with pytest.warns(UserWarning, match=names[1]):
-            assert ids(source, skip_broken=skip_broken) == [0, 2]
-    with pytest.warns(UserWarning, match="expected the shards of one series"):
+    with pytest.warns(UserWarning, match=names[1]):
+        assert ids(tmp_path, skip_broken=True) == [0, 2]
+    for source in tmp_path, tmp_path / "*", tmp_path / "a-*.parquet":
+        with pytest.raises(DataError, match=f"{names[1]} is broken"):
+            ids(source)
+    assert ids(tmp_path / f"a-0000[{first}{first + 2}]-*") == [0, 2]
+    assert ids([tmp_path / names[0], tmp_path / names[2]]) == [0, 2]
+    assert ids(tmp_path / f"a-{{0000{first}..0000{first}}}-of-00003.parquet") == [0]
+    with pytest.raises(DataError, match="expected the shards of one series"):
         ids(write(tmp_path, *names, "a-00007-of-00009.parquet"))
+
+
+@pytest.mark.parametrize("absent", [0, 2, 3])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "train-{0:05}-of-00004.parquet",
+        "train-{0:05}-of-00004-{0:016x}.parquet",
+        "part_{1}_of_4.parquet",
+        "part{1}of4.parquet",
+        "Part {1} OF 4.parquet",
+        "part-{0}-of-4-id{1}x.parquet",
+        "rank{0}-{0}-of-4.parquet",
+        "disk{0}/part-{0}-of-4.parquet",
+        "part-{0}-of-4/a.parquet",
+    ],
+)
+def test_a_missing_shard_is_refused_under_any_name_with_a_total(tmp_path, name, absent):
+    names = [name.format(number, number + 1) for number in range(4)]
+    assert ids(write(tmp_path, *names)) == [0, 1, 2, 3]
+    (tmp_path / names[absent]).unlink()
+    with pytest.raises(DataError, match="expected this file"):
+        ids(tmp_path)
+
+
+def test_a_year_is_no_total(tmp_path):
+    assert ids(write(tmp_path, "week_1_of_2023.parquet", "week_1_of_2024.parquet")) == [0, 1]
+
+
+def test_a_missing_shard_of_another_split_is_no_error(tmp_path):
+    write(tmp_path, "train-0-of-2.parquet", "train-1-of-2.parquet", "test-0-of-2.parquet")
+    assert ids(tmp_path, split="train") == [0, 1]
+    with pytest.raises(DataError, match="test-1-of-2"):
+        ids(tmp_path, split="test")
+
+
+def test_a_missing_shard_of_tables_is_refused(tmp_path):
+    with pytest.raises(DataError, match="a-1-of-2.csv: expected this file"):
+        listing.files_by_split(str(write(tmp_path, "a-0-of-2.csv")), (".csv",))
+
+
+@pytest.mark.parametrize("name", ["2024", "b.jsonl", "b.jsonl.xz", "b.jsonl.incomplete"])
+def test_samples_that_are_not_available_are_refused(tmp_path, name):
+    (tmp_path / "a.jsonl").write_text('{"id": 0}\n')
+    if name.count(".") < 2:
+        (tmp_path / name).symlink_to("unmounted")
+    else:
+        (tmp_path / name).touch()
+    with pytest.raises(DataError, match=name):
+        ids(tmp_path)
+    assert ids(tmp_path / "a*") == [0]
 
 
 def test_splits_may_divide_a_series(tmp_path):
@@ -306,15 +362,16 @@ def test_the_metadata_of_parquet_is_believed(tmp_path):
         table, tmp_path, ["part"], basename_template="{i}.parquet", metadata_collector=footers
     )
     pq.write_metadata(table.select(["id"]).schema, tmp_path / "_metadata", footers)
-    with pytest.warns(UserWarning, match="_metadata does not list.*part=c"):
-        assert ids(write(tmp_path, "part=c/0.parquet")) == [5, 6]
+    with pytest.raises(DataError, match="that _metadata lists, got .*part=c"):
+        ids(write(tmp_path, "part=c/0.parquet"))
+    assert ids(tmp_path / "**/*.parquet") == [5, 6, 0]
     shutil.rmtree(tmp_path / "part=c")
     pq.write_table(table.select(["id"]), tmp_path / "part=b/0.parquet")
     with pytest.warns(UserWarning, match="expected 1 sample, as .*_metadata says, got 2"):
         ids(tmp_path)
     shutil.rmtree(tmp_path / "part=b")
-    with pytest.warns(UserWarning, match="did not find .*part=b/0.parquet"):
-        assert ids(tmp_path) == [5]
+    with pytest.raises(DataError, match="part=b/0.parquet is broken"):
+        ids(tmp_path)
     (tmp_path / "_metadata").write_bytes(b"")
     with pytest.warns(UserWarning, match="_metadata: expected the index"):
         assert ids(tmp_path) == [5]

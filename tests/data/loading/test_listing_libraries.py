@@ -43,7 +43,7 @@ def test_a_set_that_was_saved_again_has_only_its_new_samples(tmp_path):
     numbers(5, 20).save_to_disk(tmp_path, num_shards=2)
     with pytest.warns(UserWarning, match="skipped 3 files that state.json does not list"):
         assert files.whole(tmp_path)["id"].tolist() == list(datasets.load_from_disk(tmp_path)["id"])
-    with pytest.warns(UserWarning, match="expected the shards of one series"):
+    with pytest.raises(DataError, match="expected the shards of one series"):
         files.whole(tmp_path / "*.arrow")
 
 
@@ -54,7 +54,7 @@ def test_the_saved_splits_count(tmp_path):
         assert files.whole(tmp_path, split="all")["id"].tolist() == [2, 3, 0, 1]
     shutil.rmtree(tmp_path / "test")
     shutil.rmtree(tmp_path / "validation")
-    with pytest.warns(UserWarning, match="did not find .*test/state.json"):
+    with pytest.raises(DataError, match="test/state.json is broken"):
         files.whole(tmp_path, split="all")
 
 

@@ -56,6 +56,8 @@ class ReadOptions(NamedTuple):
         is_ordered: whether the user sees the samples in the order of the files.
         unread_npy: columns to ignore if they are .npy files. They need not exist.
         axes: the run's layout of named arrays (axes.py); None reads arrays as they are stored.
+        resumes: whether the caller compares the files with those that a run has trained on. Then
+            they need not be complete, or have the same cells.
     """
 
     block_limit: int
@@ -73,6 +75,7 @@ class ReadOptions(NamedTuple):
     unread_npy: Sequence[str] = ()
     axes: dict[str, Any] | None = None
     fills: str = DEFAULT_FILLS
+    resumes: bool = False
 
     def wants(self, column: str) -> bool:
         """Return whether a column is to be read."""
