@@ -27,7 +27,7 @@ ALSO_DECIDE = {"has_loader", "_is_one_of", "stored_members"}
 
 UNREACHED = {
     *("start", "transports", "tell", "call_in_memory", "_log_codec"),  # these need HPCAI_LOG
-    *("_warn_within_accumulation", "warning", "_warn_of_rise", "_differing_coordinates"),
+    *("_warn_within_accumulation", "warning", "_warn_of_rise"),
     *("_warn", "tensors", "versions", "untested", "say", "_write_line", "fitting_job"),
     *("probe", "describe", "sign"),
     "_has_unsaved_state",  # a part of about_training

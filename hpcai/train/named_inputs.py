@@ -11,7 +11,6 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import WorkGroup
-from hpcai.common.log import advisory
 from hpcai.common.text import name_list
 from hpcai.data.encoding.channels import channels_in
 from hpcai.data.encoding.spec import DataSpec, match_columns
@@ -52,7 +51,7 @@ def as_dataset(data: Any, encoding: Mapping[str, Any], names: Sequence[str] = ()
 
 
 def _in_order_of(dataset: Any, array: Any) -> Any:
-    """Return a DataArray with its cells in a Dataset's order, or else warn."""
+    """Return a DataArray with its cells in a Dataset's order. Raises: DataError."""
     shared = [name for name in array.coords if name in dataset.coords and array[name].ndim]
     ordered = set()
     for name in sorted(shared, key=lambda name: name not in array.dims):
@@ -63,22 +62,32 @@ def _in_order_of(dataset: Any, array: Any) -> Any:
                 ordered.add(own.dims)
                 if not ours.equals(theirs):
                     array = array.isel({own.dims[0]: ours.get_indexer(theirs)})
-    if differing := _differing_coordinates(dataset, array, shared):
-        warnings.warn(
-            f"{array.name} and {name_list([*dataset])} have different {name_list(differing)} "
-            "coordinates. Their cells are paired by index, which may mix up places or times. Give "
-            "the arrays the same coordinates, as with xarray.align or interp_like.",
-            stacklevel=2,
-        )
+    for name in shared:
+        own, known = array[name].variable, dataset[name].variable
+        if own.sizes == known.sizes and not own.broadcast_equals(known):
+            raise DataError(
+                f"expected {array.name} at the same values of {name} as {name_list([*dataset])}, "
+                f"got others; select the same, or to go by position call drop_vars({name!r})"
+            )
     return array
 
 
-@advisory(list)
-def _differing_coordinates(dataset: Any, array: Any, names: Sequence[str]) -> list[str]:
-    pairs = {name: (array[name].variable, dataset[name].variable) for name in names}
-    return [
-        name for name, (a, b) in pairs.items() if a.sizes == b.sizes and not a.broadcast_equals(b)
-    ]
+def for_other_cells(
+    encoding: dict[str, Any], model: str, ignored: Sequence[str] = ()
+) -> dict[str, Any]:
+    """Return an encoding whose axes say which coordinates may differ from those of training.
+
+    model: the built-in model's name. An fcn fits any place, unless cells have means or a mask.
+    ignored: the coordinates that the user does not want compared.
+    """
+    if "axes" not in encoding:
+        return encoding
+    by_cell = {*encoding, *DataSpec.parse(encoding).label} & {"cell_means", "mask"}
+    changes = {
+        "ignored": [*encoding["axes"]["ignored"], *ignored],
+        "fits_any_place": model == "fcn" and not by_cell,
+    }
+    return encoding | {"axes": encoding["axes"] | changes}
 
 
 def axes_to_predict(encoding: Mapping[str, Any], labeled: bool) -> dict[str, Any]:
@@ -101,13 +110,15 @@ def _read(data: Any, encoding: Mapping[str, Any], names: Sequence[str]) -> dict[
 
     if isinstance(data, Mapping):
         given = [*data]
-        chosen = match_columns(names, given, "the Dataset") if given[1:] or names[1:] else given
+        is_any_input = not (given[1:] or names[1:]) and "x" in (*given, *names)
+        chosen = given if is_any_input else match_columns(names, given, "the Dataset")
         data = {name: data[own] for name, own in zip(names, chosen, strict=True)}
     dataset = as_dataset(data, encoding, names)
     alone = WorkGroup()
     memory = loader.memory_limit(None, alone)
     axes = axes_to_predict(encoding, labeled=False)
-    axes |= {"ignored": [], "inputs": [], "keeps_order": True}
+    ignored = [name for name in axes["ignored"] if name not in names]
+    axes |= {"ignored": ignored, "inputs": [], "keeps_order": True}
     options = ReadOptions(memory // 2, axes=axes)
     samples = index.build([PLACE], options, XarrayStorage.of(dataset), alone)
     for warning in samples.warnings:

@@ -26,7 +26,6 @@ from hpcai.data.encoding.preprocessing import (
     require_finite,
 )
 from hpcai.data.encoding.spec import (
-    LABELS,
     DataSpec,
     choose_label,
     classes_like,
@@ -277,12 +276,6 @@ def fit_label(rows: TrainingRows, options: FileOptions) -> FittedLabel:
         requested = model.target
     if requested is not None and not isinstance(requested, str):
         requested = ",".join(requested)
-    usual = [name for name in LABELS if name in columns]
-    if not requested and len(usual) > 1 and "label" not in map(str.lower, columns):
-        inputs = input_columns(rows.first, usual[0], options.name, rows.has_dims)
-        if not {*usual} & {*inputs}:  # else the true label might become an input
-            requested = usual[0]
-            log.warn(f"the label is {requested!r}, not {usual[1]!r}; --label-column names another")
     if len(names := label_names(requested or "", columns)) > 1:
         names = [choose_label(columns, name, options.name).name for name in names]
         if options.reading.task == "classification" or len({*names}) < len(names):
@@ -620,9 +613,7 @@ def fit_inputs(
         chosen = names if as_numbers else others
         if names and not has_models_columns and not options.has_table_options:
             splits = [rows, *map(TrainingRows, held_out)]
-            chosen = [
-                name for name in chosen if name in names or _is_usable(name, label, splits, options)
-            ]
+            chosen = [name for name in chosen if name in names or _is_usable(name, splits, options)]
         return _table_inputs(rows, chosen, others, options)
     if not names:
         raise _no_inputs(options)
@@ -639,12 +630,10 @@ def fit_inputs(
     return inputs._replace(notes=(*inputs.notes, *_unused_note(others, names)))
 
 
-def _is_usable(name: str, label: str, splits: list[TrainingRows], options: FileOptions) -> bool:
+def _is_usable(name: str, splits: list[TrainingRows], options: FileOptions) -> bool:
     """Return whether a column of texts or dates can be an input; else warn."""
     from hpcai.data.table import apply, reader  # here, since they import Arrow
 
-    if name.lower() in LABELS and label in LABELS[1:] and not options.reading.label:
-        return False  # it may spell out the label, and `fit_label` has warned
     try:
         fitted = reader.fit_columns(options.name, {name: splits[0].drawn[name]}, DataOptions())
         if fitted.encoding["columns"]:

@@ -16,13 +16,14 @@ from hpcai.common.text import name_list
 from hpcai.common.xp import Array
 from hpcai.data.dataset import Chunk, ReadChunk, merged_unseen
 from hpcai.data.encoding.channels import channels_in
-from hpcai.data.encoding.spec import LABELS, DataSpec, choose_label, column_positions
+from hpcai.data.encoding.spec import LABELS, DataSpec, choose_label, column_positions, match_columns
 from hpcai.data.loading import encoders, fitting, held_out, listing
 from hpcai.data.loading.columns import FileColumn
 from hpcai.data.loading.encoders import Columns
 from hpcai.data.loading.feed import Feed
 from hpcai.data.loading.file_source import FileSource
 from hpcai.data.loading.formats.format import ReadOptions
+from hpcai.data.loading.formats.named_arrays import NamedArrays
 from hpcai.data.loading.index import SourceIndex, build, build_splits
 from hpcai.data.loading.loader import memory_limit
 from hpcai.data.loading.splits import ALL
@@ -76,6 +77,11 @@ def find_rows(
     memory = memory_limit(None, ranks)
     rule = listing.listing_like(None if subset == "all" else encoding)
     record = encoding.get(held_out.FILES, {})
+    if record.get("transformed"):
+        raise UsageError(
+            f"{place}: expected samples after the transforms of training, got files; read them "
+            "with a loader that has these transforms, and give its arrays to hpcai.predictions"
+        )
     unread = record.get("unread_npy", [])
     options = ReadOptions(
         memory // 2, as_table=True, listing=rule, is_ordered=True, unread_npy=unread
@@ -101,14 +107,8 @@ def find_rows(
         listing.source_paths(place), options, storage or Storage(), ranks, choose
     )
     first_index = next(iter(indexes.values()))
-    warnings = first_index.warnings
-    if record.get("transformed"):
-        warnings.append(
-            "the model was trained on samples after transforms, but these files are predicted as "
-            "they are"
-        )
     if ranks.rank == 0:
-        for warning in warnings:
+        for warning in first_index.warnings:
             log.warn(warning)
     index = first_index if subset == "all" else ranks.share(lambda: _split(indexes, subset, record))
     if unread and keep:
@@ -198,6 +198,10 @@ class FileParts:
         if not self.spec.context:
             self._choose_columns(first_sample, labeled)
         trained_on = self.spec.encoding.get(fitting.ARRAYS, self._inputs)
+        # Other formats name a column by its file or its extension, and x is any input.
+        has_variables = isinstance(rows.samples.format, NamedArrays) and "axes" in restored.encoding
+        if has_variables and "x" not in (*trained_on, *self._inputs):
+            match_columns(trained_on, self._inputs, rows.samples.name)
         if trained_on != self._inputs and restored.mesh.world.rank == 0:
             log.warn(f"{name_list(self._inputs)} is taken for the model's {name_list(trained_on)}")
         self._source.encoded(functools.partial(self._encode, {}), first_sample, np.arange(1))

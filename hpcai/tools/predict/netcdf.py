@@ -101,7 +101,7 @@ def _variable(coordinate: Mapping[str, Any], dims: Sequence[str]) -> Any:
     attributes = dict(coordinate["attributes"] or {})
     if attributes.get("dtype") == BYTES:
         del attributes["dtype"]
-        values = np.char.encode(values.astype(str), "utf-8")
+        values = np.char.encode(values.astype(str), "utf-8", "surrogateescape")
     return xarray.Variable(dims, values, attributes)
 
 

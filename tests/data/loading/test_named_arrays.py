@@ -253,3 +253,47 @@ def test_named_arrays_train_and_are_predicted(tmp_path, kind):
     written = [json.loads(line)["prediction"] for line in output.read_text().splitlines()]
     np.testing.assert_allclose(written, np.ravel(trained.predict(X)), atol=1e-4)
     assert not predict([run, "--data", path, "--rows", "test"], threads.alone())
+
+
+def at_stations(ids):
+    air = np.random.default_rng(0).normal(size=(40, 6))
+    dims = "time", "station"
+    variables = {"air": (dims, air, {"units": "K"}), "soil": (dims, air + 100 * np.arange(6))}
+    return xarray.Dataset(variables, {"station": ids})
+
+
+def test_no_station_gets_the_prediction_of_its_neighbor(tmp_path):
+    ids = np.arange(10, 16)
+    run, output, comm = str(tmp_path / "run"), tmp_path / "soil.nc", threads.alone()
+    hpcai.fit("mlp", at_stations(ids), comm, label_column="soil", hidden=(2,), steps=1, run_dir=run)
+    hpcai.predictions(run, at_stations(ids[::-1]), comm, labels=False, output=output)
+    assert xarray.load_dataset(output).soil.sel(station=11).mean() == pytest.approx(100, abs=15)
+    with pytest.raises(DataError, match="expected the station of training's first file"):
+        hpcai.predictions(run, at_stations(ids + 1), comm, labels=False, output=output)
+
+
+@pytest.mark.parametrize(
+    "change, problem",
+    [
+        (lambda data: data.isel(station=slice(None, None, -1)), "give --ignore-columns station"),
+        (lambda data: data.assign(air=data.air.assign_attrs(units="degC")), "in K, .* in degC"),
+    ],
+)
+def test_a_loader_refuses_files_whose_cells_mean_something_else(tmp_path, change, problem):
+    at_stations(range(6)).to_netcdf(tmp_path / "a.nc")
+    change(at_stations(range(6))).to_netcdf(tmp_path / "b.nc")
+    with pytest.raises(DataError, match=problem):
+        files.alone(tmp_path)
+    assert files.alone(tmp_path, ignore=["station", "air"]).samples == 80
+
+
+def test_a_virtual_data_set_needs_its_sources(tmp_path):
+    write(tmp_path / "source.h5", x=X)
+    layout = h5py.VirtualLayout(X.shape, X.dtype)
+    layout[:] = h5py.VirtualSource("source.h5", "x", X.shape)
+    with h5py.File(tmp_path / "a.h5", "w") as file:
+        file.create_virtual_dataset("x", layout)
+    np.testing.assert_array_equal(files.whole(tmp_path / "a.h5")["x"], X)
+    (tmp_path / "source.h5").unlink()
+    with pytest.raises(UsageError, match="x needs the file source.h5"):
+        files.alone(tmp_path / "a.h5")

@@ -400,7 +400,7 @@ def test_the_predict_command_reads_token_files(tmp_path):
         predictions(trained, str(folder))
 
 
-def test_predictions_on_files_warn_of_the_transforms_of_training(tmp_path, capfd):
+def test_files_are_not_predicted_without_the_transforms_of_training(tmp_path):
     folder = write(tmp_path / "set", rows=table(40, 0))
     doubled = [lambda sample, rng: sample | {"mass": 2 * sample["mass"]}]
     trained = fit(
@@ -408,8 +408,10 @@ def test_predictions_on_files_warn_of_the_transforms_of_training(tmp_path, capfd
         lambda comm: [hpcai.data.loader(folder, 100, comm, transform=doubled)] * 2,
         tmp_path / "run",
     )
-    predictions(trained, folder)
-    assert "trained on samples after transforms" in capfd.readouterr().err
+    with pytest.raises(UsageError, match="expected samples after the transforms of training"):
+        predictions(trained, folder)
+    (batch,) = hpcai.data.loader(folder, 100, threads.alone(), transform=doubled)
+    assert predictions(trained, batch).rows == 40
 
 
 @pytest.mark.parametrize(

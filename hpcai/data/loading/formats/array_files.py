@@ -10,8 +10,10 @@ import base64
 import contextlib
 import importlib
 import io
+import os
 import threading
 from collections.abc import Collection, Iterator, Sequence
+from itertools import product
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -23,7 +25,8 @@ from hpcai.data.loading.storage import ZARR, DataFile, Storage
 from hpcai.data.loading.xarray_storage import XarrayStorage
 from hpcai.errors import UsageError
 
-LACKS_FILTER = "\0filter"
+UNREADABLE = "\0unreadable"
+"""The attribute that says what an array needs to be read."""
 
 _lock = threading.Lock()
 """Guards `_latest` and all calls of the libraries, since netCDF4 is not thread-safe."""
@@ -198,13 +201,28 @@ def _open_hdf5(file: str | io.BytesIO) -> Iterator[tuple[str, FileVariable]]:
                     with contextlib.suppress(ImportError):  # only reading this array needs it
                         importlib.import_module("hdf5plugin")
                     if not h5py.h5z.filter_avail(number):
-                        attributes[LACKS_FILTER] = number
+                        attributes[UNREADABLE] = (
+                            f"HDF5's filter {number}: pip install hdf5plugin, or set "
+                            "HDF5_PLUGIN_PATH"
+                        )
+            for source in array.virtual_sources() if array.is_virtual else ():
+                if _is_absent(source.file_name, array.file.filename):  # HDF5 would read fill values
+                    attributes[UNREADABLE] = f"the file {source.file_name}; restore it"
             scales = [[array]] if array.is_scale else array.dims
             try:
                 dimensions = [axis[0].name.rpartition("/")[2] if axis else None for axis in scales]
             except (RuntimeError, KeyError, ValueError, AttributeError):
                 dimensions = None  # the array was copied without the dims that it links to
             yield path, FileVariable(array, attributes, dimensions, array.fillvalue, array.chunks)
+
+
+def _is_absent(source: str, file: str) -> bool:
+    """Return whether a virtual data set's source is in none of the places where HDF5 looks."""
+    if "%" in source or "HDF5_VDS_PREFIX" in os.environ:  # a pattern, or further places
+        return False
+    folders = "", os.path.dirname(file), os.path.dirname(os.path.realpath(file))
+    names = source, os.path.basename(source)
+    return not any(os.path.exists(os.path.join(*path)) for path in product(folders, names))
 
 
 def _open_netcdf3(file: DataFile) -> Iterator[tuple[str, FileVariable]]:

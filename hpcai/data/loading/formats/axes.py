@@ -12,8 +12,9 @@ A run records the layout of its first file as the "axes" of its encoding:
     coordinates                  by dim, the first that had its name: "values" and "attributes"
     other_coordinates            the others, by key
 
-To read all samples for a trained model, a copy gets "predicts". For xarray's objects it also gets
-"keeps_order", or "only_scores" if the samples without a target are predicted afterwards.
+To read all samples for a trained model, a copy gets "predicts", and "fits_any_place" if the model
+treats all cells of its grid alike. For xarray's objects it also gets "keeps_order", or
+"only_scores" if the samples without a target are predicted afterwards.
 """
 
 from __future__ import annotations
@@ -25,9 +26,9 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.common.log import advisory
 from hpcai.common.text import counted, name_list
 from hpcai.common.xp import Array
+from hpcai.data.encoding.channels import kind_of
 from hpcai.data.encoding.spec import LABELS, NEXT
 from hpcai.data.loading.formats import cells, cells_by_dim
 from hpcai.data.loading.formats.array_layout import NamedArray
@@ -58,7 +59,7 @@ _SYMBOLS = {
 
 
 def by_member(
-    by_column: Mapping[str, Sequence[NamedArray]], warnings: dict[str, str]
+    by_column: Mapping[str, Sequence[NamedArray]], axes: dict[str, Any], warnings: dict[str, str]
 ) -> dict[str, list[NamedArray]]:
     """Return an array for each member of each file; members have the first column's order."""
     result = {}
@@ -74,7 +75,7 @@ def by_member(
                 )
             for dim, (_, ids) in array.members.items():
                 if isinstance(ids, range):
-                    warnings.update(_unmatched(dim, first, array, may_differ=True))
+                    _compare(dim, first, array, axes, warnings, may_differ=True)
             for positions in itertools.product(*(range(len(v)) for _, v in array.members.values())):
                 one = array._replace(member=dict(zip(array.members, positions, strict=True)))
                 places.setdefault(one.labels, len(places))
@@ -83,27 +84,58 @@ def by_member(
     return result
 
 
-@advisory(dict)
-def _unmatched(
-    dim: str, first: NamedArray, array: NamedArray, may_differ: bool = False
-) -> dict[str, str]:
-    """Return a warning if two arrays have other coordinates along a dim that goes by position.
+def _compare(
+    dim: str,
+    first: NamedArray,
+    array: NamedArray,
+    axes: Mapping[str, Any],
+    warnings: dict[str, str],
+    may_differ: bool = False,
+) -> None:
+    """Note a mismatch if two arrays have other coordinates along a dim that goes by position.
 
-    may_differ: whether only another order is odd, since files may have other members.
+    may_differ: whether only another order is wrong, since files may have other members.
     """
     known = {each.name: each.values for each in first.own if each.dims == [dim]}
+    differing = []
     for each in array.own:
         ours, theirs = each.values, known.get(each.name)
         if ours is None or theirs is None or ours is theirs or ours.shape != theirs.shape:
             continue
         is_odd = not may_differ or np.array_equal(np.sort(ours), np.sort(theirs))
         if is_odd and ((ours != theirs) & (ours == ours)).any():
-            return {
-                dim: f"{array.file.path}: {array.path} has other values of {each.name} than "
-                f"{first.path} in {first.file.path}, but {dim} is taken by position; give both "
-                "the same order"
-            }
-    return {}
+            differing.append(each.name)
+    problem = (
+        f"{array.file.path}: {array.path}: expected the {name_list(differing)} of {first.path} in "
+        f"{first.file.path} along {dim}, got others or another order"
+    )
+    cells.note_mismatch(differing, problem, axes, warnings)
+
+
+def compare_stored(
+    arrays: Sequence[NamedArray], ignored: Sequence[str], warnings: dict[str, str]
+) -> None:
+    """Note a mismatch unless a column's files are alike, for those who read them as stored."""
+    first = arrays[0]
+    for array in arrays[1:]:
+        is_transposed = array.dims != first.dims and sorted(array.dims) == sorted(first.dims)
+        if is_transposed or _have_other_units(first.attributes, array.attributes):
+            expected, actual = (
+                " in ".join(filter(None, (str(each.dims), each.attributes.get("units"))))
+                for each in (first, array)
+            )
+            warnings[cells.MISMATCH] = (
+                f"{array.file.path}: {array.path}: expected {expected}, as in {first.file.path}, "
+                f"got {actual}; write the files alike"
+            )
+        described = {each.name: {"attributes": each.attributes} for each in first.own}
+        for dim in first.dims:
+            may_differ = bool(kind_of(dim, described))  # as the places of tiles do
+            _compare(dim, first, array, {"ignored": ignored}, warnings, may_differ)
+
+
+def _have_other_units(first: Mapping[str, str], second: Mapping[str, str]) -> bool:
+    return len({_unit(first), _unit(second)} - {frozenset()}) > 1
 
 
 def _unit(attributes: Mapping[str, str]) -> frozenset[tuple[str, int]]:
@@ -153,7 +185,7 @@ def _turned(array: NamedArray, axes: dict[str, Any], warnings: dict[str, str]) -
         if CELLS_BY_DIM not in axes["rules"]:
             cells.add_variable(array, axes, warnings)
     known = axes["variables"][name]
-    if len({_unit(known["attributes"]), _unit(array.attributes)} - {frozenset()}) > 1:
+    if _have_other_units(known["attributes"], array.attributes):
         raise DataError(
             f"{where}: expected the units {known['attributes']['units']}, as in training's first "
             f"file, got {array.attributes['units']}; convert it, or spell them alike"
@@ -161,10 +193,15 @@ def _turned(array: NamedArray, axes: dict[str, Any], warnings: dict[str, str]) -
     matching = cells_by_dim if CELLS_BY_DIM in axes["rules"] else cells
     dims = known["dims"] if len(known["dims"]) == len(array.dims) else array.dims
     pairs = matching.paired_dims(dims, array, axes)
-    unpaired = (dim for dim in array.dims if dim not in pairs.values())
-    stored = [pairs.get(dim) or next(unpaired) for dim in dims]
-    if len(pairs) < len({*dims}) or dims != known["dims"]:
-        warnings["dims"] = f"{where}: took the dims {stored} for {known['dims']}, in this order"
+    unpaired = [dim for dim in array.dims if dim not in pairs.values()]
+    lengths = {array.column.shape[array.dims.index(dim)] for dim in unpaired}
+    are_named = not any(dim.startswith("dim_") for dim in (*dims, *unpaired))
+    if are_named and len(lengths) < len(unpaired):  # else the shape shows a wrong order
+        warnings[cells.MISMATCH] = (
+            f"{where}: expected the dims {name_list(dims)}, as in training's first file, got "
+            f"{name_list(array.dims)}; rename them"
+        )
+    stored = [pairs.get(dim) or unpaired.pop(0) for dim in dims]
     turn = []
     located = {}
     order = range(len(dims)) if stored == array.dims else map(array.dims.index, stored)
@@ -266,21 +303,25 @@ def joined(
         own = _times(arrays, axes)
         order = np.arange(len(own))
         if has_clock and is_time and "keeps_order" not in axes and _needs_sorting(own, lead):
-            warnings["order"] = "took the samples in the order of their times, not of the files"
             order = own.argsort()
         times = own[order] if times is None else times
         in_same_files = [array.file for array in arrays] == [array.file for array in firsts]
         has_same_members = [*dict.fromkeys(array.labels for array in arrays)] == members
         if has_same_members and np.array_equal(own[order], times) and (has_clock or in_same_files):
-            for pair in zip(firsts, arrays, strict=True) if in_same_files else ():
-                warnings.update(_unmatched(dim, *pair))
+            are_cut_alike = [len(a.times) for a in arrays] == [len(a.times) for a in firsts]
+            if are_cut_alike and not (has_clock and is_time):
+                for pair in zip(firsts, arrays, strict=True):
+                    _compare(dim, *pair, axes, warnings)
         elif in_same_files and len(own) == len(times):  # as in groups
             order = next(iter(samples.values()), order)
-            warnings[dim] = (
-                f"{first.file.path}: {name} lies at other values of "
-                f"{name_list([*first.members, dim])} than {first.path}, so their samples are "
-                "paired by position"
+            differing = [] if has_same_members else [*first.members]
+            if _clock(first, axes) and _clock(arrays[0], axes) and not differing:
+                differing = [dim]
+            problem = (
+                f"{first.file.path}: expected {name} at the same values of "
+                f"{name_list(differing)} as {first.path}, got others"
             )
+            cells.note_mismatch(differing, problem, axes, warnings)
         else:
             raise DataError(
                 f"expected {name} ({counted(len(own), 'sample')}) at the same values of "
@@ -288,6 +329,12 @@ def joined(
                 "one of the two out with --ignore-columns"
             )
         samples[name] = order
+    (sorting, *_) = samples.values()
+    if axes.get("predicts") and not lead and (np.diff(sorting) < 0).any():
+        if firsts[1:]:
+            warnings["order"] = "took the samples in the order of their times, not of the files"
+        else:  # the rows of a .csv or .npz have no times, so they keep the order of their file
+            samples = {name: order[sorting.argsort()] for name, order in samples.items()}
     target = max(by_column, key=lambda name: (is_target(name, axes), name.lower() in LABELS))
     along = {
         name: coordinate.take(samples[target])

@@ -16,6 +16,9 @@ from hpcai.data.loading.storage import DataFile
 
 _ALL = slice(None)
 
+MISMATCH = "\0mismatch"
+"""The key among the warnings of the error for cells that differ, which a resumed run ignores."""
+
 
 class CoordinateSource(NamedTuple):
     """The coordinate that a summary stands for, and the run's cells along one of its axes."""
@@ -25,6 +28,23 @@ class CoordinateSource(NamedTuple):
     ndim: int
     axis: int
     cells: Any = _ALL
+
+
+def is_ignored(name: str, axes: Mapping[str, Any]) -> bool:
+    """Return whether the user has asked not to compare a coordinate, by its name in any group."""
+    return any(path.rpartition("/")[2] == name for path in axes["ignored"])
+
+
+def note_mismatch(
+    names: Sequence[str], problem: str, axes: Mapping[str, Any], warnings: dict[str, str]
+) -> None:
+    """Note the error for coordinates that differ, unless the user ignores all of them."""
+    if compared := [name for name in names if not is_ignored(name, axes)]:
+        warnings.setdefault(
+            MISMATCH,
+            f"{problem}; select the same, or to go by position give --ignore-columns "
+            f"{','.join(compared)} (a loader takes ignore=)",
+        )
 
 
 def paired_dims(known: list[str], array: NamedArray, axes: Mapping[str, Any]) -> dict[str, str]:
@@ -151,16 +171,16 @@ def add_variable(array: NamedArray, axes: dict[str, Any], warnings: dict[str, st
             _record(axes, name, dim, expected)
             continue
         alike = _labels(array, axis, other_dim, expected)
-        cells, doubt = _order(alike, expected, other_dim, length, other)
+        cells, differing = _order(alike, expected, other_dim, length, axes)
         start = f"{array.file.path}: {array.path}"
-        if dim != other_dim and cells is not _ALL:
-            warnings[dim] = (
-                f"{start}: {dim} has another order than {other_dim} of {other}, but the cells are "
-                "taken by position; give both dims one name to match them"
-            )
+        # Variables may lie on staggered grids, or on other levels. Stations have no such kind.
+        if differing and dim == other_dim and not kind_of(dim, array.coordinates):
+            problem = f"{start}: expected the {name_list(differing)} of {other}, got others"
+            note_mismatch(differing, problem, axes, warnings)
+        elif differing and dim == other_dim:
+            warnings[dim] = f"{start}: {dim} has other values than in {other}"
+        if differing and dim != other_dim:
             cells = _ALL
-        elif dim == other_dim and doubt:
-            warnings[dim] = f"{start}: {doubt}"
         elif cells is not _ALL:
             warnings[dim] = (
                 f"{start}: put {dim} in the order that {other} has; arrays without coordinates, "
@@ -177,10 +197,22 @@ def matched(
     length = array.column.shape[axis]
     expected = recorded(axes, name, dim)
     own = _labels(array, axis, dim, expected)
-    whose = "training's first file" if own else "the run's other arrays"
-    cells, doubt = _order(own, expected, dim, length, whose)
-    if doubt:
-        warnings[dim] = f"{array.file.path}: {array.path}: {doubt}"
+    cells, differing = _order(own, expected, dim, length, axes)
+    start = f"{array.file.path}: {array.path}"
+    if differing and not _is_movable(dim, _turned(own, cells, length), expected, axes):
+        problem = (
+            f"{start}: expected the {name_list(differing)} of training's first file along {dim}, "
+            "got others"
+        )
+        note_mismatch(differing, problem, axes, warnings)
+    elif length > 1 and bool(own) != bool(expected):
+        lacking = "training's first file" if own else "this file"
+        warnings[dim] = f"{start}: {dim} has no coordinate in {lacking}, so it is taken by position"
+    elif length > 1 and own and all(map(_is_symmetric, own.values())):
+        warnings[dim] = (
+            f"{start}: {name_list([*own])} do not tell the direction of {dim}, so it is taken by "
+            f"position; give {dim} a coordinate"
+        )
     own = _turned(own, cells, length)
     _record(axes, name, dim, own)
     expected = recorded(axes, name, dim)
@@ -191,40 +223,51 @@ def matched(
     return cells, located
 
 
-def _order(own: Labels, expected: Labels, dim: str, length: int, whose: str) -> tuple[Any, str]:
-    """Return where each expected cell lies, and a warning unless all coordinates agree on it."""
+def _is_symmetric(entry: Mapping[str, Any]) -> bool:
+    """Return whether a coordinate's summary is the same from both ends, as around a pole."""
+    values = entry["values"]
+    has_means = "is_derived" in entry and values.dtype.kind == "f"
+    return has_means and np.allclose(values, values[::-1], atol=1e-4)
+
+
+def _is_movable(dim: str, own: Labels, expected: Labels, axes: Mapping[str, Any]) -> bool:
+    """Return whether a dim only starts elsewhere, and the model does not depend on the start."""
+    kinds = ("time", *GRID_KINDS) if axes.get("fits_any_place") else ("time",)
+    if kind_of(dim, expected) not in kinds or dim not in own.keys() & expected.keys():
+        return False
+    ours, theirs = (
+        in_seconds(values_of(labels[dim]), labels[dim]["attributes"]) for labels in (own, expected)
+    )
+    if "U" in (ours.dtype.kind, theirs.dtype.kind):
+        return False
+    return np.allclose(np.diff(ours), np.diff(theirs), rtol=1 / 8, atol=0)  # months differ by less
+
+
+def _order(
+    own: Labels, expected: Labels, dim: str, length: int, axes: Mapping[str, Any]
+) -> tuple[Any, list[str]]:
+    """Return where each expected cell lies, and the coordinates that do not confirm it."""
     shared = {name: _comparable(name, own, expected) for name in own if name in expected}
-    by_position = "so its cells are taken by position"
     if not shared:
-        has_doubt = (own or expected) and length > 1
-        return _ALL, f"{dim} shares no coordinate with {whose}, {by_position}" if has_doubt else ""
+        return _ALL, [*own] if expected and length > 1 else []
     if all(np.array_equal(*both) for both in shared.values()):
-        is_symmetric = length > 1 and all(
-            "is_derived" in own[name] and np.allclose(ours, ours[::-1], atol=1e-4)
-            for name, (ours, _) in shared.items()
-        )  # as around a pole
-        doubt = f"{name_list([*shared])} do not tell the direction of {dim}, {by_position}"
-        return _ALL, f"{doubt}; give {dim} a coordinate" if is_symmetric else ""
+        return _ALL, []
     whole = {name: both for name, both in shared.items() if {*map(len, both)} == {length}}
     # All together tell cells apart whose values repeat. Else one is enough, the dim's own first.
-    for names in ([*whole], *([name] for name in whole)):
+    compared = [name for name in whole if not is_ignored(name, axes)]
+    for names in ([*whole], compared, *([name] for name in (*compared, *whole))):
         cells = _permutation([whole[name] for name in names])
         if cells is not None:
-            basis = f"so its cells are matched by {name_list(names)}"
             break
     else:
         ways = [_direction(ours) * _direction(theirs) for ours, theirs in whole.values()]
         spans = [way and np.ptp(both[1]) for way, both in zip(ways, whole.values(), strict=True)]
         is_reversed = bool(ways) and ways[0 if dim in whole else np.argmax(spans)] < 0
         cells = slice(None, None, -1) if is_reversed else _ALL
-        basis = by_position + (", from the other end" if is_reversed else "")
-    compared = shared if cells is _ALL else whole
-    differing = [name for name, (a, b) in compared.items() if not _are_equal(a[cells], b)]
-    if not differing and (cells is _ALL or by_position not in basis):
-        return cells, ""
-    others = [name for name in differing if name != dim]
-    named = f" of {name_list(others)}" if others and dim not in differing else ""
-    return cells, f"{dim} has other values{named} than in {whose}, {basis}"
+    # Another number of cells is an error of the shape.
+    alike = {name: (a, b) for name, (a, b) in shared.items() if len(a) == len(b)}
+    checked = alike if cells is _ALL else whole
+    return cells, [name for name, (a, b) in checked.items() if not _are_equal(a[cells], b)]
 
 
 def _comparable(name: str, own: Labels, expected: Labels) -> tuple[Array, Array]:
@@ -234,7 +277,11 @@ def _comparable(name: str, own: Labels, expected: Labels) -> tuple[Array, Array]
         for labels in (own, expected)
     )
     if "U" in (ours.dtype.kind, theirs.dtype.kind):  # Fortran pads with blanks
-        return np.char.strip(ours.astype(str)), np.char.strip(theirs.astype(str))
+        ours, theirs = np.char.strip(ours.astype(str)), np.char.strip(theirs.astype(str))
+        if "\ufffd" in "".join(theirs):  # the run has no record of the bytes that are not UTF-8
+            stored = np.char.encode(ours, "utf-8", "surrogateescape")
+            ours = np.char.decode(stored, "utf-8", "replace")
+        return ours, theirs
     if ours.dtype.kind not in "iu" or theirs.dtype.kind not in "iu":
         ours, theirs = (np.nan_to_num(x.astype(float), posinf=0, neginf=0) for x in (ours, theirs))
     if is_longitude(name, expected) and np.ptp(theirs) < 360:

@@ -13,9 +13,11 @@ from typing import Any
 import numpy as np
 
 from hpcai.common.xp import Array
+from hpcai.data.encoding.channels import kind_of
 from hpcai.data.loading.columns import MissingValues
 from hpcai.data.loading.formats.array_files import FileVariable
 from hpcai.data.loading.formats.array_layout import NamedArray
+from hpcai.data.loading.formats.cells import note_mismatch
 
 
 def derived(
@@ -65,9 +67,9 @@ def matched(
     cells = _matching_cells(own["values"], known["values"], is_periodic="lon" in dim.lower())
     if cells is not None:
         return cells, {dim: known}
-    warnings[dim] = (
-        f"{array.file.path}: {array.path}: {dim} has other values than in training's first file"
-    )
+    if len(own["values"]) == len(known["values"]) and kind_of(dim, array.coordinates) != "time":
+        problem = f"{array.file.path}: expected the {dim} of training's first file, got others"
+        note_mismatch([dim], problem, axes, warnings)
     rises = {values[0] < values[-1] for values in (own["values"], known["values"])}
     flip = slice(None, None, -1 if len(rises) > 1 else 1)
     return flip, {dim: own | {"values": own["values"][flip]}}

@@ -15,7 +15,7 @@ from hpcai.common.xp import Array
 from hpcai.data.encoding.channels import GRID_KINDS, kind_of
 from hpcai.data.loading.columns import MissingValues
 from hpcai.data.loading.formats import cells_by_dim
-from hpcai.data.loading.formats.array_files import LACKS_FILTER, FileVariable, attribute_text
+from hpcai.data.loading.formats.array_files import UNREADABLE, FileVariable, attribute_text
 from hpcai.data.loading.formats.array_layout import FileCoordinate
 from hpcai.data.loading.formats.axis_rules import CELLS_BY_DIM
 from hpcai.data.loading.formats.times import in_seconds, since_epoch
@@ -65,6 +65,16 @@ class FileCoordinates:
     def by_dim(self, path: str) -> dict[str, Any]:
         """Return the "values" and "attributes" of an array's dims and scalar coordinates."""
         return self._by_dim(self._paths(path, {}))
+
+    def of_cells(self, path: str) -> list[FileCoordinate]:
+        """Return the coordinates that lie along one of an array's dims other than the first."""
+        dims = self.variables[path].dims
+        paths = [
+            other
+            for other in self._paths(path, {})
+            if _own_dims(self.variables[other]) in ([dim] for dim in dims[1:])
+        ]
+        return [*filter(None, (self._read(other, (dims[0],)) for other in paths))]
 
     def located_dims(self) -> set[str]:
         """Return the dims whose cells have two coordinates, such as a latitude and a longitude."""
@@ -176,7 +186,7 @@ def read_coordinate(
     dims = _own_dims(variable)
     of_cells = [dim for dim in dims if dim not in (dims if sample_dims is None else sample_dims)]
     changes = 0 < len(of_cells) < len(dims)
-    if LACKS_FILTER in variable.attributes or not variable.array.size or not dims:
+    if UNREADABLE in variable.attributes or not variable.array.size or not dims:
         return None
     if changes and not of_cells[1:]:
         return None
@@ -220,13 +230,18 @@ def _texts(variable: FileVariable, ndim: int) -> Array:
     cells = stored.ravel().tolist()
     if not all(isinstance(cell, str | bytes) for cell in cells):
         return np.array(None)
-    texts = [cell.decode(errors="replace") if isinstance(cell, bytes) else cell for cell in cells]
+    encoding = attribute_text(variable.attributes.get("_Encoding", "")) or "utf-8"
+    # Names in an unknown encoding must stay distinct. Predictions write bytes back as they were.
+    errors = "surrogateescape" if _is_bytes(variable) else "backslashreplace"
+    texts = [cell.decode(encoding, errors) if isinstance(cell, bytes) else cell for cell in cells]
     return np.reshape(texts, stored.shape)
+
+
+def _is_bytes(variable: FileVariable) -> bool:
+    return variable.array.dtype.kind == "S" and "_Encoding" not in variable.attributes
 
 
 def _attributes(variable: FileVariable) -> dict[str, str]:
     """Return the attributes with which xarray reads a coordinate as it reads this one."""
-    dtype = attribute_text(variable.attributes.get("dtype", ""))
-    if variable.array.dtype.kind == "S" and "_Encoding" not in variable.attributes:
-        dtype = BYTES
+    dtype = BYTES if _is_bytes(variable) else attribute_text(variable.attributes.get("dtype", ""))
     return variable.description | ({"dtype": dtype} if dtype else {})

@@ -16,12 +16,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.common.text import name_list
+from hpcai.common.text import name_list, printable
 from hpcai.data.encoding.spec import NEXT
 from hpcai.data.loading.columns import FileColumn, common_column
 from hpcai.data.loading.formats import axes as named
 from hpcai.data.loading.formats import cells
-from hpcai.data.loading.formats.array_files import LACKS_FILTER, FileVariable, opened
+from hpcai.data.loading.formats.array_files import UNREADABLE, FileVariable, opened
 from hpcai.data.loading.formats.array_layout import NamedArray
 from hpcai.data.loading.formats.coordinates import (
     FileCoordinates,
@@ -121,7 +121,10 @@ class NamedArrays(FileFormat):
         width = sum(columns[name].width for name in filter(wants, columns))
         unused = [path for name, path in paths.items() if name not in columns]
         unused += splits.get("", ())
-        for name in unused:
+        # A coordinate is ignored by its name in any group, or by the name that the run has for it.
+        labels = {path.rpartition("/")[2] for path in coordinates}
+        labels |= {*(self.options.axes or {}).get("coordinates", ())}
+        for name in (*unused, *sorted(labels & {*self.options.ignore})):
             if not wants(name):  # the options may name it
                 columns.setdefault(name, FileColumn(name, "null"))
         sizes = [count * width for count in rows]
@@ -174,11 +177,8 @@ class NamedArrays(FileFormat):
                 belongs = _has_rows(variable.array) and variable.array.shape[axis] == samples[dim]
             if not belongs or path in declared:
                 continue
-            if LACKS_FILTER in variable.attributes and self.options.wants(name):
-                raise UsageError(
-                    f"{file.path}: {path} needs HDF5's filter {variable.attributes[LACKS_FILTER]}"
-                    ": pip install hdf5plugin, or set HDF5_PLUGIN_PATH"
-                )
+            if UNREADABLE in variable.attributes and self.options.wants(name):
+                raise UsageError(f"{file.path}: {path} needs {variable.attributes[UNREADABLE]}")
             chunk = variable.chunks[axis] if variable.chunks and axis is not None else 1
             stated = (
                 in_file.along(path, samples) if samples and self.options.wants(name) else of_main
@@ -189,6 +189,8 @@ class NamedArrays(FileFormat):
                 else (None, of_main.members[member])
                 for member, ids in stated.members.items()
             }
+            if not axes and self.options.wants(name):
+                stated = stated._replace(own=in_file.of_cells(path))
             of_samples = axis, *(position for position, _ in members.values())
             arrays[name] = NamedArray(
                 file,
@@ -242,7 +244,10 @@ class NamedArrays(FileFormat):
             )
         axes = self.options.axes
         if not axes or not any(array.sample_dim for array in firsts):
-            return shards
+            for arrays in by_column.values():
+                named.compare_stored(arrays, self.options.ignore, warnings)
+            self._require_match(warnings)
+            return [*map(_without_coordinates, shards)]
 
         columns = {column.name: column for shard in shards for column in shard.columns}
         columns = dict(sorted(columns.items()))
@@ -263,14 +268,21 @@ class NamedArrays(FileFormat):
         if axes["targets"] is None:
             axes["targets"] = [name for name in by_column if columns[name].shape] or [*by_column]
         grid = cells.grids(axes, by_column)
-        by_column = named.by_member(by_column, warnings)
+        by_column = named.by_member(by_column, axes, warnings)
         samples, along = named.joined(by_column, axes, warnings)
+        self._require_match(warnings)
         for name in [name for name in samples if name not in by_column]:
             present = name.removesuffix(NEXT)
             by_column[name] = by_column[present]
             columns[name] = columns[present]._replace(name=name)
             width += columns[name].width
         return list(_joined_shards(by_column, samples, along, (*columns.values(),), width, grid))
+
+    def _require_match(self, warnings: dict[str, str]) -> None:
+        """Raise DataError if the files name other cells than those that they would be taken for."""
+        mismatch = warnings.pop(cells.MISMATCH, "")
+        if mismatch and not self.options.resumes:
+            raise DataError(printable(mismatch))
 
     def whole(self, coordinate: dict[str, Any]) -> dict[str, Any]:
         """Return a coordinate of a grid with its "values", which large ones leave in their file."""
@@ -336,6 +348,10 @@ class NamedArrays(FileFormat):
         for axis, chosen in array.turn:
             values = values[:, *[slice(None)] * axis, chosen]
         return np.ascontiguousarray(values.transpose(0, *(1 + axis for axis, _ in array.turn)))
+
+
+def _without_coordinates(shard: FileShard) -> FileShard:
+    return shard._replace(layout={name: a._replace(own=()) for name, a in shard.layout.items()})
 
 
 def _names(shards: list[FileShard]) -> set[str]:
