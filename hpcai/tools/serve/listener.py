@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import functools
 import logging
 import resource
 import socket
@@ -17,6 +18,7 @@ import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from hpcai.errors import UsageError
+from hpcai.tools.serve import local_clients
 
 BACKLOG = 2048
 """The number of connections that may wait to be accepted."""
@@ -83,6 +85,9 @@ class Connection(H11Protocol):
     def connection_made(self, transport: Any) -> None:
         """Start the header's timer, and close other connections if file descriptors are short."""
         super().connection_made(transport)
+        # uvicorn copies this into the scope of each request. One look-up serves them all.
+        look_up = functools.partial(local_clients.user_of, self.client, self.server)
+        self.app_state = {"client_user": functools.cache(look_up)}
         self.since = time.monotonic()
         self._update_timer()
         if transport.get_extra_info("socket").fileno() >= _descriptor_limit():

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from hpcai.errors import UsageError
+from hpcai.tools.serve import local_clients
 from hpcai.tools.serve.errors import HttpError
 
 PUBLIC_PATHS = ("/", "/v2/health/live", "/v2/health/ready")
@@ -73,7 +74,12 @@ class RequestGate:
         max_bytes: the limit of a body, also after decompression.
         count: called as count(route, status, seconds) for every request.
         authorize: a policy's check, if there is a policy.
+
+    Attributes:
+        is_private: whether only the server's own user is answered; see local_clients.py.
     """
+
+    is_private = False
 
     def __init__(
         self,
@@ -103,6 +109,8 @@ class RequestGate:
 
         try:
             headers = dict(scope["headers"])
+            if self.is_private and scope["path"] not in PUBLIC_PATHS:
+                local_clients.check(scope)
             self._check(headers, scope["method"], scope["path"])
             body: bytes | None = await _read_body(receive, self.max_bytes)
             if body and _encoding(headers):

@@ -12,13 +12,12 @@ from typing import Any
 
 from hpcai.comm import READING, Communicator, WorkGroup
 from hpcai.comm.launch import identity
-from hpcai.common import log
 from hpcai.common.handlers import handling
 from hpcai.common.text import counted, one_line
-from hpcai.errors import HpcaiError, RankFailed, RanksLost, StallError
+from hpcai.errors import HpcaiError, RankFailed, RanksLost, StallError, UsageError
 from hpcai.parallel import mesh as meshes
 from hpcai.parallel.mesh import Mesh
-from hpcai.tools.serve import access, listener, loop, middleware, web
+from hpcai.tools.serve import access, listener, local_clients, loop, middleware, web
 from hpcai.tools.serve.loop import NullMailbox, ServedModel
 from hpcai.tools.serve.mailbox import Mailbox
 from hpcai.tools.serve.settings import Settings
@@ -40,8 +39,6 @@ SIGNAL_DEBOUNCE_S = 1.0
 
 FAILURE_FLUSH_S = 0.3
 """How long clients have to receive a failure before the job ends."""
-
-LOCAL_HOSTS = ("127.0.0.1", "::1", "localhost")
 
 
 def serve(
@@ -121,7 +118,8 @@ def _open_http(
     This checks keys, policy and certificates. It is quick, so it comes before the checkpoint is
     read. `at_end` takes the cleanup that flushes the audit log.
     """
-    if identity.encrypts() and not settings.ssl_certfile and settings.host not in LOCAL_HOSTS:
+    is_local = local_clients.is_loopback(settings.host)
+    if identity.encrypts() and not settings.ssl_certfile and not is_local:
         raise identity.refusal(
             f"HTTP on --host {settings.host}", "give --ssl-certfile, or listen on 127.0.0.1"
         )
@@ -132,13 +130,6 @@ def _open_http(
     if clients is not None:
         at_end.callback(clients.close)
         mailbox.access_problem = clients.problem
-    is_unprotected = not keys and not (clients and clients.has_policy)
-    if is_unprotected and settings.host not in LOCAL_HOSTS:
-        log.warn(
-            f"everyone who reaches --host {settings.host} can use the model; give --key-file FILE "
-            "or a --policy",
-            "hpcai.serve",
-        )
     app = web.app(
         mailbox,
         keys,
@@ -146,6 +137,13 @@ def _open_http(
         settings.max_response_mib << 20,
         clients.check if clients else None,
     )
+    app.is_private = not keys and not (clients and clients.has_policy)
+    if app.is_private and not is_local:
+        raise UsageError(
+            f"--host {settings.host}: expected --key-file or a policy, got neither, so everyone "
+            "could use the model; run `(umask 077; openssl rand -hex 32 > keys)`, and add "
+            "--key-file keys"
+        )
     return mailbox, listener.Listener(app, settings.host, settings.port, tls, mailbox.abandon)
 
 

@@ -232,18 +232,3 @@ def test_a_server_that_encrypts_refuses_plain_http_to_other_hosts(monkeypatch):
     monkeypatch.setattr(identity, "encrypts", lambda: True)
     with pytest.raises(UsageError, match="HTTP on --host 0.0.0.0 would send data unencrypted"):
         server._open_http(Settings(host="0.0.0.0"), 1, None)
-
-
-@pytest.mark.parametrize(
-    "host, has_keys, warns",
-    [("0.0.0.0", False, True), ("0.0.0.0", True, False), ("::1", False, False)],
-)
-def test_a_server_that_is_open_to_other_hosts_says_so(
-    monkeypatch, capsys, tmp_path, host, has_keys, warns
-):
-    from hpcai.tools.serve import server
-
-    monkeypatch.setattr(server.listener, "Listener", lambda *arguments: None)  # no port is opened
-    (tmp_path / "keys").write_text("secret\n")
-    server._open_http(Settings(host=host, key_file=str(tmp_path / "keys") * has_keys), 1, None)
-    assert ("everyone who reaches --host" in capsys.readouterr().err) == warns

@@ -497,7 +497,7 @@ def test_a_server_that_cannot_start_says_why_in_one_line(tmp_path, options, code
 @pytest.mark.parametrize(
     "options, words",
     [
-        (["--host", "192.0.2.1"], "cannot listen on 192.0.2.1"),
+        (["--host", "192.0.2.1"], "expected --key-file or a policy"),
         (["--mesh", "tp=3"], "--mesh tp=3"),
         (["--key-file", "/nowhere"], "--key-file /nowhere"),
         (["--key-file", "/dev/null"], "has no key"),
