@@ -19,6 +19,7 @@ from hpcai.checkpoint.naming import MANIFEST
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.shards import checksum
 from hpcai.common.text import counted
+from hpcai.common.urls import without_secrets
 from hpcai.errors import CheckpointError
 
 FORMAT = 10
@@ -33,6 +34,8 @@ MAX_VALUES = 1_000_000
 
 A shard takes 12 values and 11 for each array, and the record of an epoch about 12.
 """
+
+_MAY_HOLD_URLS = ("identity", "options", "provenance", "parents", "base")
 
 _TRAILER = ',\n "checksum": "'
 _TRAILER_PATTERN = re.compile(rb',\n "checksum": "([0-9a-f]{32})"}\n')
@@ -78,7 +81,10 @@ def decode(raw: bytes, name: str) -> Manifest:
 
         migration.upgrade(fields)
         shards = shards or migration.rank_shards(fields)
-    manifest = Manifest(fields["kind"], fields["step"], fields["meta"], layouts, shards)
+    # Exports, cards and later checkpoints copy these entries, whose URLs may hold a password.
+    meta = fields["meta"]
+    meta |= {key: without_secrets(meta[key]) for key in _MAY_HOLD_URLS if key in meta}
+    manifest = Manifest(fields["kind"], fields["step"], meta, layouts, shards)
     consistency.check_shards(manifest)
     return manifest
 

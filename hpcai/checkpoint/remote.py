@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from hpcai.checkpoint.naming import MANIFEST, OWN_FILES, in_order, next_previous
-from hpcai.common import progress
+from hpcai.common import progress, urls
 from hpcai.errors import CheckpointError
 
 BUCKETS = frozenset(("s3", "gs", "gcs", "abfs", "az", "oci", "oss"))
@@ -25,13 +25,14 @@ class RemoteStore:
 
     def __init__(self, url: str):
         """Raises: CheckpointError if fsspec, or its package for this scheme, is not installed."""
+        urls.require_no_secret("checkpoints", url)
         try:
             from fsspec.core import url_to_fs
         except ImportError:
             raise CheckpointError(f"{url} needs fsspec: pip install fsspec") from None
         self.url = url.rstrip("/")
         try:
-            self.system, self.root = url_to_fs(self.url)
+            self.system, self.root = url_to_fs(self.url, **urls.fsspec_options(self.url))
         except (ImportError, ValueError) as error:
             raise CheckpointError(
                 f"{url} cannot be opened: {error}; for s3:// pip install s3fs"

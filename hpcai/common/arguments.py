@@ -8,10 +8,12 @@ import dataclasses
 import math
 import os
 import re
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Generic, NoReturn, TypeVar
 
+from hpcai.common import urls
 from hpcai.common.commands import as_typed
 from hpcai.common.options import REQUIRED, Reader, declaration_of, flag
 from hpcai.common.text import did_you_mean, short_repr
@@ -129,6 +131,10 @@ class Parser(argparse.ArgumentParser, Generic[T]):
 
         The error for unknown options suggests a name for the first one.
         """
+        for word in sys.argv[1:] if args is None else args:
+            # Only up to a space, since a prompt may mention any URL.
+            if "://" in word.partition(" ")[0]:
+                urls.require_no_secret("the command line", word)
         options, unknown = self.parse_known_args(args, namespace)
         if unknown:
             is_option = unknown[0].startswith("-") or "=" in unknown[0]
@@ -290,6 +296,7 @@ def usage_error(prog: str, message: str, help_flag: str = "--help") -> UsageErro
 
     help_flag: the flag that lists all options.
     """
+    message = urls.without_secrets(message)
     printable = "".join(character if character.isprintable() else " " for character in message)
     line = " ".join(printable.split())[:LONGEST_MESSAGE]
     return UsageError(f"{line} ({as_typed(prog)} {help_flag} lists the options)")

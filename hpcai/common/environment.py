@@ -106,6 +106,7 @@ VARIABLES: dict[str, Variable] = {
     "RANKS_PER_NUMA": _integer(1),
     "REACH": _one_of("0", "1"),
     "RESTARTS": _integer(0),
+    "SIGNED_URLS": _TEXT,
     "SITE": _TEXT,
     "STAGE": _TEXT,
     "STAGED_BYTES": _integer(0),

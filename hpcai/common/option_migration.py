@@ -3,6 +3,8 @@
 from collections.abc import Mapping
 from typing import Any
 
+from hpcai.common.urls import without_secrets
+
 RENAMED = {
     "run": "run_dir",
     "checkpoints": "checkpoint_dir",
@@ -29,9 +31,9 @@ RENAMED = {
 
 
 def migrated_options(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Return stored options of hpcai.train under the names of its Options.
+    """Return stored options of hpcai.train under the names of its Options, without secrets.
 
     >>> migrated_options({"clip": 1.0, "lr": 0.1})
     {'clip_norm': 1.0, 'lr': 0.1}
     """
-    return {RENAMED.get(name, name): value for name, value in stored.items()}
+    return {RENAMED.get(name, name): without_secrets(value) for name, value in stored.items()}

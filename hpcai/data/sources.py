@@ -15,6 +15,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from hpcai.common.text import did_you_mean
+from hpcai.common.urls import require_no_secret
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding.preprocessing import Task
 from hpcai.data.in_memory import arrays, idx, npz, svmlight
@@ -413,6 +414,7 @@ def require(spec: str) -> Source:
 
     Raises: UsageError for an unknown name, or a kind without its path.
     """
+    require_no_secret("data", spec)
     kind, colon, path = spec.partition(":")
     source = find(spec)
     if source and (path or not colon):

@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator
 from concurrent import futures
 from typing import Any, NamedTuple, TypeVar
 
-from hpcai.common import progress
+from hpcai.common import progress, urls
 from hpcai.common.text import counted, one_line
 from hpcai.errors import DataError, UsageError
 
@@ -200,6 +200,7 @@ class Storage:
 
         A local hidden folder is one entry.
         """
+        urls.require_no_secret("source", place)
         if "://" not in place:
             return self.retrying(place, lambda: _find_local(place))
         if place.startswith(_FILE):  # fsspec does not follow links
@@ -339,6 +340,8 @@ class Storage:
                 if not is_transient or attempt == ATTEMPTS:
                     is_absent = isinstance(error, FileNotFoundError)
                     reason = "there is no such file" if is_absent else one_line(error)
+                    # aiohttp quotes the URL with its signature, also that of a redirection.
+                    reason = re.sub(r"(://[^?\s]*)\?[^\s']*", r"\1", reason)
                     tries = f" in {counted(attempt, 'attempt')}" if attempt > 1 else ""
                     raise StorageError(f"{place()} could not be read{tries}: {reason}") from None
             time.sleep(FIRST_PAUSE_S * 2 ** (attempt - 1) * _JITTER.uniform(0.5, 1))
@@ -379,7 +382,10 @@ class Storage:
                 # An archive has one seek position. fsspec would give a cached one to any thread
                 # that gets the identifier of an ended thread.
                 is_archive = bool(_split_chain(url)[2])
-                return url_to_fs(url, use_listings_cache=False, skip_instance_cache=is_archive)
+                secrets = urls.fsspec_options(url)
+                return url_to_fs(
+                    url, use_listings_cache=False, skip_instance_cache=is_archive, **secrets
+                )
             if scheme not in self._systems:  # the library's own retries would multiply with ours
                 settings = {"retries": {"total_max_attempts": 1}, "read_timeout": self.timeout_s}
                 system = url_to_fs(url, use_listings_cache=False, config_kwargs=settings)[0]

@@ -18,7 +18,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from hpcai.common import environment
+from hpcai.common import environment, urls
 from hpcai.common.arguments import usage_error
 from hpcai.common.files import require_distinct
 from hpcai.common.option_migration import RENAMED
@@ -219,6 +219,8 @@ def _read(kind: type, name: str, value: Any, where: str) -> Any:
 
     where: the source of the value, for error messages.
     """
+    if isinstance(value, str):
+        urls.require_no_secret(where, value)
     reader = readers_of(kind)[name]
     try:
         return reader(value)

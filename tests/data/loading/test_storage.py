@@ -148,7 +148,7 @@ def test_a_file_that_vanishes_after_the_listing_is_named(tmp_path):
         list(loader)
 
 
-@pytest.mark.parametrize("query", ["", "?signature=a/b"])
+@pytest.mark.parametrize("query", ["", "?version=a/b"])
 def test_a_file_on_a_web_server(server, s3, tmp_path, query):
     s3.mkdirs("web", exist_ok=True)
     s3.put(
