@@ -32,7 +32,7 @@ UNREACHED = {
     *("probe", "describe", "sign"),
     "_has_unsaved_state",  # a part of about_training
     "report",  # of a straggler, at the exit of `hpcai torch`
-    *("problem", "program_warnings"),  # of `hpcai submit`
+    "program_warnings",  # of `hpcai submit`
     *("_hear", "_poll_others", "_look_from_outside", "_cure_for_no_gpu"),  # of `hpcai torch`
     "_warn_of_gradients",  # needs a layer of the user's
     "_note_missing_gpus",  # needs a GPU

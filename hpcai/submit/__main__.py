@@ -37,7 +37,7 @@ from hpcai.common.options import flag, option
 from hpcai.common.text import counted, one_line
 from hpcai.common.version import PACKAGE_DIR
 from hpcai.errors import HpcaiError, UsageError
-from hpcai.submit import checks, gpus, pattern, schedulers, script, site_file, slurm, sweep
+from hpcai.submit import bash, checks, gpus, pattern, schedulers, script, site_file, slurm, sweep
 from hpcai.submit.durations import seconds
 from hpcai.submit.request import BatchJob
 from hpcai.submit.schedulers import SCHEDULERS
@@ -139,8 +139,10 @@ class SubmitOptions:
     sweep: Sequence[str] = option(
         (), "an array job; may be repeated", action="append", metavar="OPTION=V,V,..."
     )
-    fill_command: bool = option(
-        False, "with --sweep: replace {task} and {OPTION} in your program's command line too"
+    fill_command: bool | None = option(
+        None,
+        "with --sweep: whether to replace {task} and {OPTION} in your program's command line",
+        action=argparse.BooleanOptionalAction,
     )
     max_parallel: int | None = option(
         None, "run at most N tasks of --sweep at once (default: no limit)", _count, metavar="N"
@@ -250,6 +252,9 @@ def _program(args: SubmitOptions, command: list[str]) -> _Submission:
 
     command: the words after --, which begin with FILE.py, -m MODULE, hpcai or an executable.
     """
+    # First, since other errors quote these words.
+    for word in command:
+        bash.check("the program's command line", word)
     if command[0] == "hpcai":
         # run by the job's Python, which may be a staged copy or in a container
         command = ["-m", *command]
@@ -267,7 +272,6 @@ def _program(args: SubmitOptions, command: list[str]) -> _Submission:
     notes += checks.check_torch_program(command, job.site, args.check_resume)
     job, gpu_notes = _with_cores(*_with_gpus(job, []))
     text = script.program(job)
-    notes += pattern.unfilled_warnings(job)
     # After script.program, which refuses texts such as a NUL that the checks would hand to bash.
     if job.checkpoints:
         notes += pattern.check(job)
@@ -392,8 +396,7 @@ def _submit(args: SubmitOptions, words: list[str]) -> int:
         prepare = _resume_check
     submission = prepare(args, words)
     # HPCAI_SITE comes first, as in the batch script.
-    if problem := site_file.problem(os.environ.get("HPCAI_SITE") or submission.job.site):
-        _say(f"warning: {problem}")
+    site_file.check(os.environ.get("HPCAI_SITE") or submission.job.site)
     if commands.is_shadowed():
         _say(
             f"warning: the job's Python will import {Path('hpcai').absolute()}, not this hpcai; "
@@ -586,6 +589,8 @@ def _writing_script(path: Path, text: str) -> Iterator[Path]:
     path.parent.mkdir(parents=True, exist_ok=True)
     with files.atomic_write(path) as temporary:
         temporary.write_text(text, encoding="utf-8")
+    if previous_script is None:
+        path.chmod(0o600)  # a program's command line may hold a token
     try:
         yield path
     except (UsageError, slurm.Refused):

@@ -5,10 +5,16 @@ from __future__ import annotations
 import re
 import unicodedata
 
+from hpcai.common import urls
 from hpcai.errors import UsageError
 
 LINE_BYTES = 4096
 """The longest word of an #SBATCH line. Older Slurms read it into 8 KiB without a check."""
+
+SECRET_ADVICE = (
+    "let the program read the URL from a variable, which the job inherits. hpcai itself reads "
+    "~/.netrc and $HPCAI_SIGNED_URLS"
+)
 
 _PLAIN = re.compile(r"[A-Za-z0-9@%+=:,./_-]+")
 # sbatch takes packjob and hetjob for the separator of a heterogeneous job, even inside a value.
@@ -16,11 +22,12 @@ _JOB_OF_JOBS = re.compile("(pack|het)(?=job)", re.IGNORECASE)
 
 
 def check(label: str, text: str) -> None:
-    """Raise UsageError for line ends, control characters, and what UTF-8 cannot encode.
+    """Raise UsageError for a URL's secret, control characters, and what UTF-8 cannot encode.
 
     A line break would end a directive or a comment, and bash would run the rest as a command. No
     quoting prevents that, so such a text is refused.
     """
+    urls.require_no_secret(label, text, SECRET_ADVICE)
     for character in text:
         # Cc are control characters. Cs are surrogates, which stand for the bytes of a file name
         # that is not UTF-8. U+2028 and U+2029 are the line ends of Unicode.

@@ -29,6 +29,19 @@ become() { # COMMAND, with the user's variables
 
 say() { printf '%(%F %T)T hpcai: %s\n' -1 "$*"; }
 
+without_secrets() { # WORDS: print them for the log, without the values of options such as --password
+    local word previous='' option='^--([a-z_-]*(password|secret|api.key)|token|(hf|hub|auth|access|api).token)'
+    for word; do
+        if [[ $previous =~ $option$ && $word != --* ]]; then
+            word='***'
+        elif [[ $word =~ $option= ]]; then
+            word=${word%%=*}'=***'
+        fi
+        printf ' %s' "$word"
+        previous=$word
+    done
+}
+
 is_count() { [[ $1 =~ ^(0|[1-9][0-9]{0,8})$ ]]; }
 
 shielded() ( # COMMAND: run it to its end, although schedulers signal all processes of a job
@@ -266,7 +279,7 @@ run_ranks() { # COMMAND: run it on all ranks, and set code
         env --block-signal=TERM true 2>/dev/null; then
         shield=(env --block-signal=TERM --ignore-signal=TERM) # a script under dash unblocks it
     fi
-    say "${launch[*]} $*  (restarts: $restarts)"
+    say "${launch[*]}$(without_secrets "$@")  (restarts: $restarts)"
     logged=$(stat -Lc %s /proc/$$/fd/2 2>/dev/null) # bytes in the log before this launch
     trap 'signals+=USR1,' USR1                      # site.sh may have replaced the script's traps
     trap 'signals+=TERM,' TERM

@@ -14,11 +14,12 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+from hpcai.common import urls
 from hpcai.common.arguments import Parser, split_at_dashes
 from hpcai.common.commands import module_of
 from hpcai.common.text import one_line
 from hpcai.errors import HpcaiError
-from hpcai.submit import allocation, answer, gpus, launchers, library, schedulers, site_file
+from hpcai.submit import allocation, answer, bash, gpus, launchers, library, schedulers, site_file
 from hpcai.submit.answer import AnswerLine
 from hpcai.submit.request import HostFacts
 
@@ -46,6 +47,10 @@ def statements(
     `command` is what the ranks will run, `variables` the job's environment, and `seen` has the
     processors of its first node.
     """
+    # Checked again for scripts that were submitted by hand. The log would show the command.
+    site_file.check(args.site)
+    for word in command:
+        urls.require_no_secret("the command line", word, bash.SECRET_ADVICE)
     schedulers.check_launcher(args.launcher, args.scheduler)
     scheduler = schedulers.SCHEDULERS[args.scheduler]
     launcher = args.launcher
@@ -63,9 +68,6 @@ def statements(
     if launcher == "mpirun" and command:
         planned.command[0], warnings = _mpirun_for(command, args, variables.get("PATH", ""))
         notes += warnings
-    # Checked again for scripts that were submitted by hand.
-    if problem := site_file.problem(args.site):
-        notes.append(f"warning: {problem}")
     device_flags = []
     reserved = job_allocation.reservation
     has_gpus = reserved is not None and bool(reserved.per_rank or reserved.present)

@@ -50,8 +50,8 @@ class BatchJob(NamedTuple):
     restart_args: Sequence[str] = ()
     save_signal: str = ""
     save_command: str = ""
-    fills_command: bool = False
-    """Whether {task} and {OPTION} in a program's command line are hpcai's, not the program's."""
+    fills_command: bool | None = None
+    """Whether {task} and {OPTION} in a program's command line are hpcai's; None if not said."""
     resubmits: bool = False
     """Whether a job of Slurm submits itself again, in place of a requeue."""
 

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from shlex import join, quote
 
-from hpcai.submit import bash, gpus, pattern
+from hpcai.submit import bash, gpus, placeholders
 from hpcai.submit.request import BatchJob
 from hpcai.submit.schedulers import SCHEDULERS
 
@@ -54,9 +54,6 @@ def program(job: BatchJob) -> str:
     The job's Python runs a command line that begins with FILE.py or -m.
     Raises: UsageError, as `train`.
     """
-    # Before `_checked`, whose message would call these words options of training.
-    for word in job.arguments:
-        bash.check("the program's command line", word)
     if job.checkpoints:
         purpose = "Runs a program from its newest checkpoint, in one allocation after another."
         return _script(job, [purpose], "run_with_checkpoints")
@@ -162,11 +159,11 @@ def _tasks(job: BatchJob, index: str, is_program: bool) -> list[str]:
     error = f"error: this script has tasks 0 to {len(job.tasks) - 1}, not '{index}'"
     lines = [f"case {index} in"]
     for number, task in enumerate(job.tasks):
-        own = pattern.of_task(job, number)
+        # Only a program has placeholders such as {task}.
+        own = placeholders.of_task(job, number) if is_program else job
         settings = [f"options+=({join(task)})", *_restart_settings(own)]
-        # Only a program's command line has placeholders such as {task}, filled in for each task. A
-        # line without any is not repeated, since a sweep may have thousands of tasks.
-        if is_program and own.arguments != list(job.arguments):
+        # An unchanged command line is not repeated, since a sweep may have thousands of tasks.
+        if list(own.arguments) != list(job.arguments):
             settings.insert(0, f"options=({join(own.arguments)})")
         lines.append(f"    {number}) {'; '.join(settings)} ;;")
     # An index from the user's own --array would otherwise run without any task's options.

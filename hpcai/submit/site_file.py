@@ -1,22 +1,27 @@
 """Checks site.sh. No scheduler sees this file, and bash goes on after its errors.
 
 site.sh holds the user's modules and variables, and every batch script sources it. A misread file
-may start the ranks in the wrong environment. That is only a warning: the faulty line may not
-matter, and the user can correct the file while the job waits.
+would start the ranks with other modules or other values.
 """
 
 from __future__ import annotations
 
 import codecs
 import re
+import shutil
 import subprocess
 from pathlib import Path
 
-from hpcai.common.log import advisory
+from hpcai.errors import UsageError
 
 
-@advisory(str)  # the job's Python may be in a container without bash
-def problem(path: str) -> str:
+def check(path: str) -> None:
+    """Raise UsageError if bash would misread the file."""
+    if problem := _problem(path):
+        raise UsageError(problem)
+
+
+def _problem(path: str) -> str:
     """Return why bash would misread the file, and the cure; "" if it would not, or is absent."""
     try:
         content = Path(path).read_bytes() if Path(path).is_file() else b""
@@ -37,10 +42,11 @@ def problem(path: str) -> str:
             f"expected Unix line ends in {path}, got those of Windows, which bash takes as part of "
             f"each value; run dos2unix on it"
         )
-    # An absent file, or a template with only comments, needs no process of bash.
-    if not commands:
+    # An absent file, or a template with only comments, needs no process of bash. The job's Python
+    # may be in a container without bash.
+    if not commands or not shutil.which("bash"):
         return ""
     # The file may switch extglob on by itself, which a mere check of the syntax does not see.
-    check = subprocess.run(["bash", "-O", "extglob", "-n", path], capture_output=True, check=False)
-    first_error = check.stderr.decode(errors="replace").partition("\n")[0]
-    return f"expected bash in {path}, got {first_error!r}; correct it" if check.returncode else ""
+    syntax = subprocess.run(["bash", "-O", "extglob", "-n", path], capture_output=True, check=False)
+    first_error = syntax.stderr.decode(errors="replace").partition("\n")[0]
+    return f"expected bash in {path}, got {first_error!r}; correct it" if syntax.returncode else ""

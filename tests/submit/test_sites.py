@@ -34,11 +34,11 @@ SITES = {
 
 
 @pytest.mark.parametrize("case", SITES)
-def test_a_site_file_that_bash_would_misread_gets_a_warning(capsys, case):
+def test_a_site_file_that_bash_would_misread_is_refused(capsys, case):
     content, words = SITES[case]
     Path("site.sh").write_bytes(content)
     code, _, err = run(capsys, "--dry-run", "--site=site.sh", "--", "true")
-    assert (code, "site.sh" in err) == (0, bool(words))
+    assert (code, "site.sh" in err) == (2 * bool(words), bool(words))
     assert words in err
 
 
@@ -73,7 +73,7 @@ def test_a_command_may_name_thousands_of_files(capsys, monkeypatch, tmp_path):
 SAVE_COMMANDS = {
     "touch {tag}/STOP": "",
     "echo 'stop' > \"out\"/{tag}": "",
-    'touch "{tag}/STOP"': "outside quotes",
+    "touch '{tag}/STOP'": "in single quotes",
     "touch 'STOP": "a line of bash",
     " ": "a line of bash",
     "cp {checkpoint} copy": "in --restart-args",
@@ -134,7 +134,10 @@ def test_a_program_is_started_by_the_mpi_that_it_is_linked_to(monkeypatch, tmp_p
 def test_each_task_of_a_sweep_has_its_values_in_its_command(capsys, monkeypatch, tmp_path):
     monkeypatch.setattr("sys.executable", "python")
     words = ["true", "out/{seed}-{task}", "{epoch}", "${seed}"]
-    assert "add --fill-command" in run(capsys, "--dry-run", "--sweep=seed=5,6", "--", *words)[2]
+    code, _, err = run(capsys, "--dry-run", "--sweep=seed=5,6", "--", *words)
+    assert (code, "add --fill-command" in err) == (2, True)
+    code, text, _ = run(capsys, "--dry-run", "--sweep=seed=5,6", "--no-fill-command", "--", *words)
+    assert (code, "out/{seed}" in text, "out/6" in text) == (0, True, False)
     _, text, err = run(capsys, "--dry-run", "--sweep=seed=5,6", "--fill-command", "--", *words)
     assert not err
     script_run(monkeypatch, tmp_path, 'echo "${@:5}" > words', text=text, SLURM_ARRAY_TASK_ID="1")
