@@ -46,13 +46,12 @@ def resolve(path: str) -> tuple[Store, str]:
 
 
 def newest(path: str) -> CheckpointReader:
-    """Open the checkpoint that a path or URL means; of several, the newest complete one.
+    """Open the checkpoint that a path or URL means; of several, the newest.
 
     A folder of transformers, or the name of a model on the hub, opens as a checkpoint of step 0.
 
-    Raises: CheckpointError if there is no checkpoint or all are damaged, with the newest one's
-        error. Also if a newer version of hpcai has written the checkpoint, since the user does not
-        mean an older checkpoint; and if it is the state of an hpcai.Run.
+    Raises: CheckpointError if there is no checkpoint, or if it is the state of an hpcai.Run. Also
+        if the newest is damaged or of a newer version of hpcai, since an older one differs.
     """
     if folder := hub.folder_of(path):
         from hpcai.checkpoint.pretrained.reader import PretrainedReader  # here, since it loads nn
@@ -61,9 +60,16 @@ def newest(path: str) -> CheckpointReader:
     store, name = resolve(path)
     if name and (reason := why_absent(store, name)):
         raise CheckpointError(f"{path} {reason}; {ADVICE}")
-    reader = search(store, name, lambda reader: reader, warns=False)
-    if reader is None:
+    names = [name] if name else store.names()
+    if not names:
         raise CheckpointError(f"{path} holds no complete checkpoint; {ADVICE}")
+    try:
+        reader = format.open_checkpoint(store, names[-1])
+    except BrokenCheckpoint as error:
+        if len(names) > 1:
+            older = store.path(names[-2])
+            error.args = (f"{error}. To take an older checkpoint, name it: {older}",)
+        raise
     reader.require_model()
     return reader
 

@@ -314,21 +314,18 @@ class Retention:
     def _update_guarantee(self, best: str, latest: dict[str, Any]) -> None:
         """Give the best checkpoint of a private run the ledger and the guarantee of the latest one.
 
-        That it is still the best depends on all later steps, so it reveals something of them. A
-        failure is a warning; the next checkpoint tries again.
+        That it is still the best depends on all later steps, so it reveals something of them.
+
+        Raises: OSError. The latest is then not committed, or the best would understate epsilon.
         """
 
         def update(meta: dict[str, Any]) -> None:
             meta["privacy"] = latest["privacy"]
             meta["progress"]["privacy"] = latest["progress"]["privacy"]
 
-        try:
+        # A checkpoint that is gone or broken cannot be read, and so states nothing.
+        with contextlib.suppress(FileNotFoundError, SchemaError, BrokenCheckpoint):
             self.amend(best, update)
-        except (OSError, SchemaError, CheckpointError) as error:
-            log.warn(
-                f"the best checkpoint {self.store.path(best)} states too small an epsilon, since "
-                f"it could not be updated: {error}"
-            )
 
     def _best_named_in(self, name: str) -> str:
         """Return the best checkpoint's name according to this one's manifest; "" if it is gone."""

@@ -17,9 +17,9 @@ from hpcai.errors import CheckpointError
 from tests.support.checkpoint.writer import LAYOUT, META
 
 
-def save(retention, step, best, **marks):
-    """Save a step of a private run that keeps its best checkpoint; return the steps that stay."""
-    privacy = {"privacy": {"steps": step}}
+def save(retention, step, best, private=True, **marks):
+    """Save a step of a run that keeps its best checkpoint; return the steps that stay."""
+    privacy = {"privacy": {"steps": step}} if private else {}
     progress = {"step": step, "history": [], "loss_sum": 0, "samples": 0} | privacy
     progress["best"] = best and {"metric": "loss", "step": best, "value": 1}
     meta = META | privacy | {"keeps_best": True, "progress": progress} | marks
@@ -49,8 +49,9 @@ def test_the_best_stays_beside_the_newest_until_a_better_one_is_durable(tmp_path
     assert not [*tmp_path.glob(".writing*")]
     assert capsys.readouterr().err == ""
     store.replace_manifest.side_effect = OSError("no room")
-    assert save(retention, 8, best=7) == [6, 7, 8]
-    assert "states too small an epsilon" in capsys.readouterr().err
+    with pytest.raises(CheckpointError, match="no room"):  # or the best would understate epsilon
+        save(retention, 8, best=7)
+    assert [*map(naming.step_of, store.names())] == [6, 7]
 
 
 @pytest.mark.parametrize("keep, best", [(1, None), (2, None), (1, 1)])
@@ -92,4 +93,4 @@ def test_the_best_stays_if_it_cannot_be_read_for_a_while(tmp_path, failures, nam
     retention = Retention(mock.Mock(wraps=LocalStore(tmp_path), read=read), 1)
     retention.scan()
     for step in (4, 5, 6):  # step 3 was never written
-        assert save(retention, step, best=named) == [1, step]
+        assert save(retention, step, best=named, private=False) == [1, step]

@@ -213,3 +213,14 @@ def test_a_very_long_word_is_cut_into_pieces(tmp_path):
     (tmp_path / "dna.txt").write_text("a" * 5000)
     model = train(1, tmp_path / "tokenizer.json", tmp_path / "dna.txt", "--vocab-size", 300)
     assert max(map(len, model["vocab"])) == 2048
+
+
+def test_a_tokenizer_is_replaced_only_by_its_name_and_keeps_its_mode(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("a.txt").write_text(random_text(0, 200))
+    Path("tokenizer.json").touch(0o600)
+    with pytest.raises(UsageError, match=r"--output tokenizer\.json to replace it"):
+        train_on(threads.alone(), "a.txt")
+    train_on(threads.alone(), "a.txt", "--output", "tokenizer.json")
+    assert "model" in json.loads(Path("tokenizer.json").read_text())
+    assert Path("tokenizer.json").stat().st_mode & 0o777 == 0o600

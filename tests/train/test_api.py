@@ -602,10 +602,12 @@ def test_load_starts_no_mpi(tmp_path):
     assert done.stdout.strip() == str(sorted(finished.parameters)), done.stderr
 
 
-def test_load_reads_the_newest_complete_checkpoint(tmp_path):
+def test_load_takes_an_older_checkpoint_only_by_its_name(tmp_path):
     finished = trained(tmp_path, 1, steps=20, checkpoint_steps=10)[0]
     next(Path(finished.checkpoint).glob("*.safetensors")).unlink()
-    assert hpcai.load(tmp_path / "run").step == 16
+    with pytest.raises(CheckpointError, match=r"step-000000020.*name it: ") as refusal:
+        hpcai.load(tmp_path / "run")
+    assert hpcai.load(str(refusal.value).rpartition("name it: ")[2]).step == 16
     with pytest.raises(CheckpointError, match="step-000000020"):
         hpcai.load(finished.checkpoint)
 

@@ -15,12 +15,19 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.checkpoint import finding
 from hpcai.checkpoint.pretrained import hub, llama, reader
-from hpcai.checkpoint.pretrained.config import ModelConfig, TensorRows, Translation
+from hpcai.checkpoint.pretrained.config import (
+    ModelConfig,
+    TensorRows,
+    Translation,
+    read_generation_config,
+)
 from hpcai.checkpoint.weights import Weights
 from hpcai.common.lazy_array import lazy_array
 from hpcai.common.xp import Array
-from hpcai.data.language import text
+from hpcai.data import sources
+from hpcai.data.language import chat, stored_tokenizer, text
 from hpcai.data.tokenizer import folder as tokenizer_folder
 from hpcai.errors import UsageError
 from hpcai.nn.rotary import rotary
@@ -54,10 +61,30 @@ def write(
         # Remove the tokenizer of bytes, even if the model's own tokenizer is missing.
         (folder / text.FILE).unlink()
     copy_files(weights.path, folder)
+    _add_end_tokens(weights, folder)
     if described.inputs.config is not None:
         trained_positions = _translate(described.inputs.config).transformer.max_positions
         if described.transformer.max_positions > trained_positions:
             _lengthen_tokenizer(folder, described.transformer.max_positions)
+
+
+def _add_end_tokens(weights: Weights, folder: Path) -> None:
+    """Let transformers end an answer where a model that has learned conversations ends it.
+
+    transformers knows only eos_token_id, and not the token with which the template closes a turn.
+    """
+    options = finding.newest(weights.path).record.options
+    # A merged or shrunken model has parents, but no longer the options of its training.
+    may_chat = sources.is_chat(options.get("data", "")) if options else bool(weights.parents)
+    template = chat.find(weights.path) if may_chat else None
+    if template is None:
+        return
+    inputs = weights.described.inputs
+    ends = template.end_tokens(stored_tokenizer.load_tokenizer(weights.path, inputs.classes))
+    if missing := [token for token in ends if token not in inputs.eos_token_ids]:
+        settings = read_generation_config(folder) or {}
+        settings["eos_token_id"] = [*inputs.eos_token_ids, *missing]
+        (folder / "generation_config.json").write_text(json.dumps(settings, indent=2) + "\n")
 
 
 def _lengthen_tokenizer(folder: Path, positions: int) -> None:

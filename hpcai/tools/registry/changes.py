@@ -48,7 +48,11 @@ HOW_TO_PASS = {
 
 
 def register(
-    registry: Registry, name: str, checkpoint: str, key: str = "", number: int | None = None
+    registry: Registry,
+    name: str,
+    checkpoint: str,
+    key: str | None = None,
+    number: int | None = None,
 ) -> Version:
     """Copy a checkpoint into the registry, as the next version of a name.
 
@@ -56,7 +60,7 @@ def register(
         registry: the registry.
         name: letters, digits, dots, dashes and underscores.
         checkpoint: a run's folder, a folder of checkpoints, or one checkpoint; or a URL of these.
-        key: a file with the private key that signs the version; "": it is not signed.
+        key: a file with the private key that signs the version; None: it is not signed.
         number: the version's number, which must be the next free number; None: the next free
             number.
     Returns: the version, a candidate.
@@ -69,6 +73,8 @@ def register(
             "a model's name has letters, digits, dots, dashes and underscores, 80 at most; got "
             f"{name[:99]!r}"
         )
+    if key == "":  # as from a variable that is not set
+        raise UsageError("key: expected a file, got ''; pass None to store the version unsigned")
     registry.authorize("register", name)
     _next_number(registry.state, name, number)  # rejects a wrong number before anything is copied
     if key:
@@ -76,7 +82,7 @@ def register(
     registry.begin()
     version = None
     while version is None:
-        version = _try_register(registry, name, checkpoint, key, number)
+        version = _try_register(registry, name, checkpoint, key or "", number)
     return version
 
 

@@ -61,7 +61,9 @@ def parser(commands: dict[str, Command], description: str | None) -> Parser[Regi
 class _RegisterOptions(RegistryOptions):
     name: str = positional("NAME, or NAME/NUMBER to insist on that version number", nonempty)
     checkpoint: str = positional("a run's folder, or one checkpoint (step-N), or its URL", nonempty)
-    key: str = option("", "sign the version with this private key", nonempty, metavar="FILE")
+    key: str | None = option(
+        None, "sign the version with this private key", nonempty, metavar="FILE"
+    )
 
 
 def _register(registry: Registry, args: _RegisterOptions) -> str:

@@ -9,8 +9,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+import hpcai
 from hpcai.checkpoint import finding, privacy, weights
 from hpcai.tools.export.cli import main, state_dict
+from hpcai.tools.export.gpt2 import bytes_tokenizer
 from hpcai.tools.inference.model import restore
 from tests.support.serve.trained import GPT, points, text, trained
 
@@ -110,3 +112,24 @@ def test_adapters_of_a_model_of_rows_do_not_go_to_peft(command, tmp_path):
     assert "expected a language model, got --model mlp" in command(
         path, "--to peft --output out", 2
     )
+
+
+def test_an_exported_chat_model_ends_an_answer_where_its_template_does(command):
+    tokenizers = pytest.importorskip("tokenizers")
+    pytest.importorskip("jinja2")
+    tokenizer = tokenizers.Tokenizer.from_buffer(bytes_tokenizer())
+    tokenizer.add_special_tokens(["<|end|>"])
+    Path("chatml").mkdir()
+    tokenizer.save("chatml/tokenizer.json")
+    Path("chatml/chat_template.jinja").write_text(
+        "{% for m in messages %}{{ m.role }}:{{ m.content }}<|end|>{% endfor %}"
+        "{% if add_generation_prompt %}assistant:{% endif %}"
+    )
+    turns = [[("user", f"q{i}"), ("assistant", f"a{i}")] for i in range(20)]
+    chats = [[{"role": role, "content": words} for role, words in chat] for chat in turns]
+    Path("chats.jsonl").write_text("".join(json.dumps({"messages": c}) + "\n" for c in chats))
+    shape = {"layers": 1, "width": 8, "heads": 2, "context": 32, "batch": 2, "steps": 1}
+    hpcai.fit("gpt", "chat:chats.jsonl", tokenizer="chatml", run_dir="run", **shape)
+    command("run", "--to hf --output folder")
+    settings = json.loads(Path("folder/generation_config.json").read_text())
+    assert settings["eos_token_id"] == [tokenizer.token_to_id("<|end|>")]

@@ -278,7 +278,7 @@ def test_invalid_data_and_options_are_refused(tmp_path, ready):
             DataError,
             "there is no file",
         ),
-        ({"output": data.partition(":")[2]}, UsageError, "is the file of the data"),
+        ({"output": data.partition(":")[2]}, UsageError, "is the file of --data"),
         ({"mesh": "tp=2"}, UsageError, "needs a multiple of 2 ranks"),
     ]:
         with pytest.raises(error, match=words):

@@ -107,7 +107,7 @@ def test_an_unseen_category_gives_a_warning(command):
 def test_options_that_contradict_each_other_are_refused(command):
     for words, message in (
         ("--summary new.csv", "--summary new.csv is the file of --data"),
-        ("--output o.csv --summary ./o.csv", "is the file of --output"),
+        ("--output o.csv --summary ./o.csv", "is the file of --summary"),
         ("--keep-columns id", "give that file too"),
         ("--keep-columns id --output o.npz", "needs a table as --output"),
         ("--no-labels", "leaves nothing to judge"),

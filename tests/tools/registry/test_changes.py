@@ -203,6 +203,7 @@ def test_a_writer_whose_folder_was_given_up_begins_anew(registry, tmp_path, monk
         (lambda r, run: changes.promote(r, "ash/1", "candidate"), "is in candidate already"),
         (lambda r, run: changes.attest(r, "ash/1", "taste", run), "no gate 'taste'"),
         (lambda r, run: changes.attest(r, "ash/1", "export", run), "run0 is not a file"),
+        (lambda r, run: changes.register(r, "ash", run, key=""), "pass None"),
         (lambda r, run: changes.register(r, "ash", run, key=run), "run0 is not a regular file"),
         (lambda r, run: changes.require(r, "production", ["taste"]), "no gate 'taste'"),
         (lambda r, run: Registry(f"{run}/none").find("ash"), "no registry"),

@@ -17,7 +17,7 @@ def test_versions_of_another_key_or_of_none_are_not_served(tmp_path):
     (ours, public), (theirs, _) = pair(tmp_path), pair(tmp_path, name="other")
     registry = Registry(tmp_path / "models")
     alone = mesh(threads.alone(), Sizes())
-    for seed, key in enumerate((ours, theirs, "")):
+    for seed, key in enumerate((ours, theirs, None)):
         changes.register(registry, "ash", checkpoint(tmp_path / f"run{seed}", seed), key)
     _, load = loading.registry_source(Settings(registry=registry.name, public_key=public))
     _, load_any = loading.registry_source(Settings(registry=registry.name))

@@ -173,14 +173,13 @@ def test_the_best_checkpoint_follows_a_longer_run_and_can_be_resumed(tmp_path, s
     )
 
 
-def test_a_best_checkpoint_that_cannot_be_updated_is_named(tmp_path, seeded, monkeypatch, capsys):
+def test_a_best_checkpoint_that_cannot_be_updated_is_an_error(tmp_path, seeded, monkeypatch):
     def full(store, name, manifest):
         raise OSError("no space")
 
     monkeypatch.setattr(LocalStore, "replace_manifest", full)
-    fit(tmp_path, steps=4, **worsening())
-    assert "step-000000002 states too small an epsilon" in capsys.readouterr().err
-    assert finding.newest(str(tmp_path)).step == 4
+    with pytest.raises(CheckpointError, match="no space"):
+        fit(tmp_path, steps=4, **worsening())
 
 
 def test_a_student_has_the_steps_of_its_teacher(runs, tmp_path):
