@@ -28,7 +28,7 @@ from hpcai.comm.executors.cost_model import efficient_bytes as efficient_bytes
 from hpcai.comm.gpu import memory as _gpu_memory
 from hpcai.comm.gpu import pinned as pinned
 from hpcai.comm.gpu.device import device_of as device_of
-from hpcai.comm.jobs import ase_warning as ase_warning
+from hpcai.comm.jobs import ase_world as ase_world
 from hpcai.comm.jobs import elastic as elastic
 from hpcai.comm.jobs import ending as ending
 from hpcai.comm.jobs import job as job

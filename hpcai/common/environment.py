@@ -125,6 +125,9 @@ VARIABLES: dict[str, Variable] = {
 }
 """All variables except TRAIN_OPTIONS, by their names without the prefix."""
 
+SIMILARITY = 0.8
+"""An unknown name that is this close to a known one is refused, as HPCAI_ENCRYPTION is."""
+
 NEVER_EMPTY = ("ENCRYPT", "JOB_KEY_FILE")
 """The variables that protect a job.
 
@@ -160,9 +163,15 @@ A test compares them with Options.
 
 
 def check(environment: Mapping[str, str] = os.environ) -> None:
-    """Raise UsageError, one line, if a variable of VARIABLES has an invalid value."""
+    """Raise UsageError, one line, if a variable has an invalid value or a misspelled name."""
     for name in VARIABLES:
         value_of(name, environment)  # called only for its error
+    for name in _unread(environment):
+        import difflib  # here, since every rank imports this module
+
+        # Without the prefix, which would make all names look alike.
+        if near := difflib.get_close_matches(name.removeprefix(PREFIX), _known(), 1, SIMILARITY):
+            raise UsageError(f"nothing reads {name}; write {PREFIX}{near[0]}, or unset it")
 
 
 def check_choice(name: str, choices: Sequence[str]) -> None:
@@ -188,31 +197,20 @@ def value_of(name: str, environment: Mapping[str, str] = os.environ) -> str:
     return value
 
 
-def unknown(environment: Mapping[str, str] = os.environ) -> str:
-    """Return a line that lists unknown HPCAI_ variables with the closest known names, or "".
+def _known() -> list[str]:
+    return [*VARIABLES, *map(str.upper, TRAIN_OPTIONS)]
 
-    >>> unknown({"HPCAI_TIMEOUTS": "3", "HPCAI_LR": "0.1"})
-    'nothing reads HPCAI_TIMEOUTS (HPCAI_TIMEOUT_S?)'
-    """
-    known = [PREFIX + name for name in VARIABLES]
-    known += [PREFIX + name.upper() for name in TRAIN_OPTIONS]
-    unread = sorted(name for name in environment if name.startswith(PREFIX) and name not in known)
-    if not unread:
-        return ""
-    import difflib  # here, since every rank imports this module
 
-    entries = []
-    for name in unread:
-        matches = difflib.get_close_matches(name, known, 1)
-        entries.append(f"{name} ({matches[0]}?)" if matches else name)
-    return f"nothing reads {', '.join(entries)}"
+def _unread(environment: Mapping[str, str]) -> list[str]:
+    names = (name for name in environment if name.startswith(PREFIX))
+    return sorted(name for name in names if name.removeprefix(PREFIX) not in _known())
 
 
 @functools.cache
 def warn_unknown(program: str) -> None:
-    """Log the line of `unknown()`, if any, once per process."""
-    if text := unknown():
-        log.notice(text, program)
+    """Name unknown variables once per process. They may be a site's own, such as HPCAI_HOME."""
+    if unread := _unread(os.environ):
+        log.notice(f"nothing reads {', '.join(unread)}", program)
 
 
 def host_algorithm() -> str:

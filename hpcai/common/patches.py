@@ -217,10 +217,10 @@ PATCHES = {
     ),
     "serial ASE": Patch(
         targets=("ase.parallel:_get_comm",),
-        when=f"the import of ASE under {COMMAND}; not with `--mpi-world all`",
+        when=f"the import of ASE, with `hpcai.init()` or {COMMAND}; not with `--mpi-world all`",
         reason="Each rank reads and writes its own files, even if another library imports mpi4py. "
         "`ASE_PARALLEL_WORLD_HOOK` stays free for the program, and older versions lack it",
-        noticed="Under torchrun ASE is serial too. If mpi4py is imported, rank 0 says so",
+        noticed="Under torchrun ASE is serial too. [More](../bridges/packages.md#ase)",
         written_for=Versions("ASE 3.30", "pip install 'ase==3.30.*', or give --mpi-world self"),
         without="ASE may give rank 0's samples to every rank",
         needs=("ase.parallel:DummyMPI",),

@@ -69,6 +69,18 @@ def namespace(x: Any) -> Any:
     return cupy
 
 
+def subclass_problem(x: Any) -> str:
+    """Return what to do about a subclass of numpy's array; "" for any other value.
+
+    Its mask, units or other rules for its elements would be lost with the bytes that travel.
+    """
+    if not isinstance(x, np.ndarray) or type(x) in (np.ndarray, np.memmap):
+        return ""
+    # `np.ma` is not imported for this. A view would expose the values under the mask.
+    advice = "x.filled(0)" if hasattr(x, "recordmask") else "x.view(np.ndarray)"
+    return f"expected a plain numpy array, got {type(x).__qualname__}; first assign x = {advice}"
+
+
 def gpu_of(x: Any) -> Any:
     """Return a context in which the GPU of `x` is the current one, if `x` is an array of cupy.
 

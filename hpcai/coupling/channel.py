@@ -181,6 +181,8 @@ class Channel:
                 f"expected a dict with the actions {list(self.actions)}, got {short_repr(got)}"
             )
         for name, action in actions.items():
+            if np.ma.is_masked(action):
+                raise UsageError(f"{name}: expected values, got masked cells; pass x.filled(0)")
             values = np.asarray(action)
             view = link.views[name]
             if values.shape != view.shape or not np.can_cast(values.dtype, view.dtype, "same_kind"):

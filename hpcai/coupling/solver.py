@@ -17,7 +17,6 @@ import numpy as np
 
 from hpcai.comm import deadlines, library, timeouts
 from hpcai.comm.launch import identity
-from hpcai.common import log
 from hpcai.common.text import short_repr
 from hpcai.common.xp import Array
 from hpcai.coupling import protocol
@@ -35,9 +34,6 @@ from hpcai.errors import StallError, UsageError
 
 END_S = 10
 """The seconds that MPI_Finalize may take in a job that survives failures."""
-
-WATCHED_STEPS = 100
-"""For this many steps a solver checks whether its program has dropped a declared array."""
 
 
 class Solver:
@@ -99,7 +95,6 @@ class Solver:
         # For each role: where each block lies in the shared file or in the role's message.
         self._places: list[dict[str, Array]] = []
         self._watched: set[str] = set()
-        self._steps = 0
         self._messages = [np.zeros(HEADER_BYTES, np.uint8)] * 2  # by role
         atexit.register(self._at_exit)
         # MPI_Finalize deletes the attributes of MPI_COMM_SELF, which calls this function.
@@ -179,9 +174,7 @@ class Solver:
         if command == protocol.STEP:
             for name, place in self._places[ACTION].items():
                 self._arrays[name][...] = place
-            self._steps += 1
-            if self._steps <= WATCHED_STEPS:
-                self._warn_of_copies()
+            self._refuse_copies()
         elif command == protocol.STOP:
             self._send_last_report(protocol.RUNNING)
             if not self._survives_failures:
@@ -191,8 +184,8 @@ class Solver:
                     self._link.Free()
         return command
 
-    def _warn_of_copies(self) -> None:
-        """Warn once about each block whose memory only this object still holds.
+    def _refuse_copies(self) -> None:
+        """Raise UsageError for a block whose memory only this object still holds.
 
         The program can neither change such a block nor read an action in it.
         """
@@ -203,13 +196,11 @@ class Solver:
                 continue
             own_references = sum(other.base is view.base for other in self._arrays.values())
             if sys.getrefcount(view.base) == own_references + 1:  # the argument is a reference too
-                self._watched.remove(name)
-                if self.group == 0:
-                    log.warn(
-                        f"{name}: the solver's rank {self.comm.rank} no longer has the array that "
-                        "it declared; declare a view and not a copy, and change it in place, as "
-                        f"in {name}[...] = values"
-                    )
+                raise UsageError(
+                    f"{name}: the solver's rank {self.comm.rank} no longer has the array that it "
+                    "declared; declare a view and not a copy, keep it in a variable, and change "
+                    f"it in place, as in {name}[...] = values"
+                )
 
     def _request(self, sent: Array, received: Array) -> int:
         """Send a message and receive the answer; return its command."""
@@ -317,6 +308,11 @@ def _check_array(name: Any, role: Any, block: Any) -> None:
         raise UsageError(
             "expected a name of 1 to 31 bytes and OBSERVATION or ACTION, got "
             f"{short_repr((name, role))}"
+        )
+    if isinstance(block, np.ma.MaskedArray):
+        raise UsageError(
+            f"{name}: expected a plain numpy array, got a masked one, whose mask would not travel; "
+            "declare x.filled(0), keep it, and change it in place"
         )
     is_array = isinstance(block, np.ndarray)
     if not is_array or block.dtype not in protocol.DTYPES or not 0 < block.ndim <= MAX_DIMS:

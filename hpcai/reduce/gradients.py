@@ -239,6 +239,7 @@ class GradientReducer:
         root = call.root
         try:
             if root not in self._parts:
+                job.checked(self.comm)
                 raise_first_problem(self.comm, call.problem)
                 part = call.gradients
                 caller = Caller(overlaps=root != ROOT and self.comm.transport.serves_threads())

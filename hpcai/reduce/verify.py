@@ -35,7 +35,15 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors.python import PythonExecutor, Routine
 from hpcai.comm.launch import topology
 from hpcai.common.integers import ceil_div
-from hpcai.common.xp import Array, accumulation_dtype, copy_into, namespace, on_host, to_host
+from hpcai.common.xp import (
+    Array,
+    accumulation_dtype,
+    copy_into,
+    namespace,
+    on_host,
+    subclass_problem,
+    to_host,
+)
 from hpcai.errors import RankMismatch, SilentCorruption
 
 TIEBREAK_SHIFTS = (2, 0, 1)
@@ -352,6 +360,8 @@ class Verified:
             op: "sum", "mean" (of floating-point numbers), "max" or "min".
             algorithm: is ignored.
         """
+        if problem := subclass_problem(x):
+            raise TypeError(f"Verified.allreduce {problem}")
         if namespace(x) is not np and x.flags.c_contiguous:
             copy_into(x, self.allreduce(to_host(x), op))
             return x

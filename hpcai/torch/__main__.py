@@ -17,7 +17,7 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from hpcai.comm import Communicator, ase_warning, job, run_command, votes
+from hpcai.comm import Communicator, ase_world, job, run_command, votes
 from hpcai.comm.launch import without_mpi
 from hpcai.comm.launch.launcher import launch
 from hpcai.common import commands, torch_options
@@ -52,7 +52,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _refuse_torchrun()
         if options.threads:
             threads.ask_for(options.threads)
-        ase_warning.is_wanted = False
+        ase_world.is_wanted = False
         world = start.all_ranks()
     except HpcaiError as error:
         if job.is_part():

@@ -69,17 +69,20 @@ def test_values_that_make_sense_or_are_empty_pass(value):
 @pytest.mark.parametrize(
     "name, near",
     [
+        ("HPCAI_ENCRYPTION", "HPCAI_ENCRYPT"),
         ("HPCAI_LANE", "HPCAI_LANES"),
         ("HPCAI_TIMEOUT", "HPCAI_TIMEOUT_S"),
         ("HPCAI_OPTIMISER", "HPCAI_OPTIMIZER"),
     ],
 )
-def test_a_variable_that_nothing_reads_is_named_with_the_nearest(name, near):
-    assert (
-        environment.unknown({name: "1", "HPCAI_SEED": "3", "HPCAI_CONFIG": ""})
-        == f"nothing reads {name} ({near}?)"
-    )
-    assert environment.unknown({"HPCAI_SEED": "3", "HPCAI_NODE": "0"}) == ""
+def test_a_misspelled_variable_is_refused_with_the_nearest(name, near):
+    with pytest.raises(UsageError, match=f"nothing reads {name}; write {near}, or unset it"):
+        environment.check({name: "1", "HPCAI_SEED": "3"})
+
+
+@pytest.mark.parametrize("name", ["HOME", "ROOT", "DIR", "VERSION", "PREFIX", "VENV", "PATH"])
+def test_the_variables_of_a_sites_module_pass(name):
+    environment.check({f"HPCAI_{name}": "/opt"})
 
 
 def test_every_variable_that_is_read_is_declared():
@@ -126,7 +129,7 @@ def test_an_invalid_switch_is_named(clean_environment, monkeypatch):
 def test_programs_refuse_invalid_variables_and_name_unknown_ones(
     clean_environment, monkeypatch, capsys
 ):
-    monkeypatch.setenv("HPCAI_LANE", "v3")
+    monkeypatch.setenv("HPCAI_HOME", "/opt")
     monkeypatch.setenv("HPCAI_LANES", "x")
     environment.warn_unknown.cache_clear()
     assert submit(["--dry-run"]) == 2
@@ -139,7 +142,7 @@ def test_programs_refuse_invalid_variables_and_name_unknown_ones(
         assert done.stderr == f"{program}: error: HPCAI_LANES is 'x'; expected v3 or none\n"
     monkeypatch.delenv("HPCAI_LANES")
     submit(["--dry-run"])
-    assert "hpcai.submit: nothing reads HPCAI_LANE (HPCAI_LANES?)\n" in capsys.readouterr().err
+    assert "hpcai.submit: nothing reads HPCAI_HOME\n" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

@@ -131,11 +131,16 @@ def test_fortran_does_not_compile_a_temporary(tmp_path):
         assert (done.returncode == 0) == (array == "u"), array
 
 
-def test_python_warns_once_of_each_copy():
+def test_python_takes_views_and_arrays_that_are_declared_anew():
     code, out, err = job(1, "declared", "1", (1, [sys.executable, PROGRAMS / "copies.py"]))
     assert (code, out.split()) == (0, ["passed"]), err
-    named = re.findall(r"warning: (\w+): the solver's rank 0 no longer has the array", err)
-    assert named == ["copy_by_index", "copy_converted", "copy_left", "copy_of_action", "copy_right"]
+
+
+@pytest.mark.parametrize("way", ["by_index", "converted", "rebound", "of_action", "masked"])
+def test_python_refuses_an_array_whose_values_would_not_travel(way):
+    code, _, err = job(1, "declared", "1", (1, [sys.executable, PROGRAMS / "copies.py", way]))
+    assert code != 0
+    assert ("copy: expected a plain" if way == "masked" else "copy: the solver's rank 0") in err
 
 
 def test_a_loaded_agent_keeps_its_bounds():

@@ -54,7 +54,42 @@ def test_hooks_must_come_in_the_same_order_on_all_ranks(comm, heads, equal_steps
         ((first, second)[task % 2] * comm.rank).sum().backward()
         return reducer.wait()[0].tolist()
 
-    for task in range(equal_steps):
+    for task in range(0 if "hooks" in heads else equal_steps):
         assert step(task) == [(comm.size - 1) / 2] * 3
     with pytest.raises(UsageError, match="the same parameter on all ranks"):
         step(comm.rank)
+
+
+@pytest.mark.slow
+def test_residuals_never_go_to_another_parameter():
+    torch = pytest.importorskip("torch")
+
+    def program(comm):
+        parameters = [torch.full((3,), value, requires_grad=True) for value in (0.0, 1.0)]
+        reducer = hpcai.GradientReducer(comm, "int8", min_elements=0)
+        for parameter in parameters:
+            parameter.register_post_accumulate_grad_hook(lambda p: reducer.start(p.grad))
+        parameters[0].sum().backward()
+        reducer.wait()
+        parameters[1].sum().backward()
+        with pytest.raises(UsageError, match="the parameter of the step before"):
+            reducer.wait()
+
+    hpcai.run_threads(2, program)
+
+
+@pytest.mark.slow
+@pytest.mark.mpi(min_size=2)
+def test_parameters_that_nothing_tells_apart_need_names(comm):
+    torch = pytest.importorskip("torch")
+    handles = torch.utils.hooks.RemovableHandle
+    handles.next_id = comm.allreduce(handles.next_id, "max") + comm.rank
+    parameter = torch.zeros(3, requires_grad=True)
+    unnamed, named = hpcai.GradientReducer(comm), hpcai.GradientReducer(comm)
+    with parameter.register_post_accumulate_grad_hook(lambda p: unnamed.start(p.grad)):
+        parameter.sum().backward()
+    with pytest.raises(UsageError, match="cannot tell parameters"):
+        unnamed.wait()
+    with parameter.register_post_accumulate_grad_hook(lambda p: named.start({"w": p.grad})):
+        parameter.sum().backward()
+    assert named.wait()[0]["w"].tolist() == [2] * 3

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from hpcai.comm.jobs import ase_warning
+from hpcai.comm.jobs import ase_world
 from tests.support import command
 
 pytest.importorskip("torch")
@@ -68,7 +68,6 @@ def files(monkeypatch, tmp_path):
 def under_hpcai(*words, ranks=2, **variables):
     code, out, err = command.run(ranks, *words, program=("-m", "hpcai.torch"), **variables)
     assert code == 0, err
-    assert "ASE sees" not in err
     return json.loads(out)
 
 
@@ -117,43 +116,53 @@ def test_hpcai_takes_communicators_while_mpi4py_is_hidden(tmp_path, module):
     assert "ASE" not in err
 
 
-(CURE,) = re.findall("`(.*)`", ase_warning.WARNING)
+(CURE,) = re.findall("`(.*)`", ase_world.UNDECIDED_ERROR)
+HOOK = "import os; os.environ['ASE_PARALLEL_WORLD_HOOK'] = 'ase.hook_mpi4py'"
+MPI4PY = "from mpi4py import MPI"
 
 
 @pytest.mark.parametrize(
-    "start, atoms, warnings",
+    "start, atoms",
     [
-        ("import ase.io; comm = hpcai.init()", [1, 1], 1),
-        ("comm = hpcai.Run(None).comm", [1, 1], 1),
-        (f"{CURE}; comm = hpcai.init()", [1, 2], 0),
+        ("import ase.io; comm = hpcai.init()", [1, 2]),
+        ("comm = hpcai.Run(None).comm", [1, 2]),
+        (f"{CURE}; {MPI4PY}; comm = hpcai.init(MPI.COMM_WORLD)", [1, 2]),
+        (f"{HOOK}; comm = hpcai.init()", [1, 1]),
+        (f"{MPI4PY}; comm = hpcai.init()", None),
+        (f"{MPI4PY}; import ase.io; ase.io.read('0.xyz'); comm = hpcai.init()", None),
     ],
+    ids=["before", "after", "cure", "hook", "mpi4py", "used"],
 )
-def test_init_warns_beside_ase_and_its_advice_helps(start, atoms, warnings):
+def test_beside_init_ase_is_serial_unless_the_program_chooses(start, atoms):
     reads = "comm.allgather_object(len(ase.io.read(f'{comm.rank}.xyz')))"
     program = f"import hpcai; {start}; import ase.io; assert {reads} == {atoms}"
     code, _, err = command.run(2, program=("-c", program))
-    assert code == 0, err
-    assert err.count("ASE sees that MPI runs") == warnings
+    assert (code != 0, "uses both MPI and ASE" in err) == (atoms is None,) * 2, err
 
 
-@pytest.mark.parametrize(
-    "line, warnings",
-    [
-        ("hpcai.GradientReducer(); hpcai.GradientReducer()", 2),
-        ("import hpcai.torch.horovod as hvd; hvd.init()", 2),
-        ("hpcai.Run(None).comm", 2),
-        ("hpcai.init(MPI.COMM_WORLD)", 2),
-        ("hpcai.init(MPI.COMM_SELF); hpcai.GradientReducer()", 0),
-        (
-            "import torch, hpcai.torch.data as data; torch.distributed.init_process_group('gloo')\n"
-            "list(data.StatefulDataLoader(range(8), 2)); torch.distributed.destroy_process_group()",
-            0,
-        ),
-    ],
-)
-def test_under_torchrun_each_process_is_told_that_it_is_alone(tmp_path, line, warnings):
-    (tmp_path / "alone.py").write_text(f"import hpcai\nfrom mpi4py import MPI\n{line}")
-    assert under_torchrun("alone.py").stderr.count("each process is alone") == warnings
+ALONE = """
+import subprocess, sys, pytest, torch, hpcai
+import hpcai.torch.data as data, hpcai.torch.horovod as hvd
+from mpi4py import MPI
+
+starts = [hpcai.init, hpcai.GradientReducer, hvd.init, lambda: hpcai.Run(None)]
+starts += [lambda: hpcai.init(MPI.COMM_WORLD), lambda: hpcai.fit(data="digits")]
+for start in starts:
+    with pytest.raises(hpcai.errors.LaunchError, match="mpirun -n RANKS"):
+        start()
+subprocess.run([sys.executable, "-c", "import hpcai; hpcai.init()"], check=True)
+torch.distributed.init_process_group("gloo")
+list(data.StatefulDataLoader(range(8), 2))
+hpcai.init(MPI.COMM_SELF)
+hpcai.GradientReducer().mean(torch.ones(2))
+hvd.init()
+torch.distributed.destroy_process_group()
+"""
+
+
+def test_under_torchrun_only_a_process_that_is_meant_to_be_alone_runs(tmp_path):
+    (tmp_path / "alone.py").write_text(ALONE)
+    under_torchrun("alone.py")
 
 
 @pytest.mark.parametrize(

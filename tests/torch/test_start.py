@@ -155,7 +155,7 @@ def test_torchrun_without_mpirun_is_refused(tmp_path):
         torchrun, env=command.environment(), capture_output=True, text=True, timeout=200
     )
     assert done.returncode != 0
-    assert "mpirun -n 2" in done.stderr
+    assert "mpirun -n RANKS" in done.stderr
 
 
 def test_tensors_of_gpus_are_refused_by_name():

@@ -107,6 +107,8 @@ def _canonical(value: Any) -> str:
         return f"set{sorted(map(_canonical, value))}"
     if isinstance(value, (list, tuple)):
         return f"[{', '.join(map(_canonical, value))}]"
+    if hasattr(value, "recordmask"):  # a masked array, whose hidden values do not count
+        return f"masked{_canonical([value.filled(0), np.ma.getmaskarray(value)])}"
     if _is_array(value):
         return _canonical_array(value)
     return _hash(pickles.pickled(value, "require_same"))

@@ -16,7 +16,7 @@ from hpcai.comm.base.protocols import Transport, is_encrypted
 from hpcai.comm.checking import hints
 from hpcai.comm.launch import identity
 from hpcai.common.text import counted
-from hpcai.common.xp import FOLD_CODES, Array, bfloat16, namespace
+from hpcai.common.xp import FOLD_CODES, Array, bfloat16, namespace, subclass_problem
 from hpcai.ops import foreign, native
 
 if TYPE_CHECKING:
@@ -446,12 +446,8 @@ def type_problem(kind: str, x: Any) -> Exception | None:
     library = namespace(x)
     if not isinstance(x, library.ndarray):
         return _not_an_array_error(kind, x)
-    if type(x) not in (library.ndarray, np.memmap):
-        # a mask or other rules for its elements would be lost
-        return TypeError(
-            f"{kind} expected a plain numpy array, got {type(x).__qualname__}; pass "
-            "x.view(np.ndarray)"
-        )
+    if problem := subclass_problem(x):
+        return TypeError(f"{kind} {problem}")
     if x.dtype.hasobject:
         return TypeError(
             f"{kind} moves bytes and cannot move Python objects (dtype {x.dtype}); use "

@@ -7,7 +7,7 @@ ranks. rank_failure.py has the recovery itself.
 from __future__ import annotations
 
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs import ending
+from hpcai.comm.jobs import ase_world, ending
 from hpcai.comm.jobs.state import this_job
 from hpcai.comm.transport.mpi import deadlines, library
 from hpcai.comm.transport.mpi.transport import MpiTransport
@@ -42,6 +42,7 @@ def join(transport: MpiTransport) -> Communicator:
     world = Communicator(transport)
     adopt(world)
     ending.install_hooks(world)
+    ase_world.install()
     return world
 
 

@@ -59,14 +59,14 @@ def _start(mpi_comm: Any) -> Communicator:
     visible_gpus.warn_of_earlier_changes()
     MPI = library.load()
     start.adopt_world(MPI)
+    if mpi_comm != MPI.COMM_SELF:
+        without_mpi.refuse()
     with ending.reporting_failed_start(RanksLost), arrival.of_communicator(MPI, mpi_comm):
         start.place(MPI, mpi_comm)
         comm = make(mpi_comm)
     if not this_job.aborts and max(comm.size, MPI.COMM_WORLD.size) > 1:
         ending.install_guest_hooks(comm.rank)
     start.prepare_process(comm)
-    if mpi_comm != MPI.COMM_SELF:
-        without_mpi.warn()
     return comm
 
 

@@ -56,8 +56,8 @@ def init(comm: Any = None, *, program: str | None = None, encrypt: bool = False)
     Returns: the communicator; it has one rank without a launcher. It belongs to the thread that
         called first. Processes that a rank forks are not ranks: their calls raise UsageError.
     Raises: LaunchError if there is no MPI library, or if the launcher started N independent
-        single-rank processes, as happens when it belongs to another MPI than mpi4py's library;
-        UsageError if an argument or an HPCAI_ variable is invalid.
+        single-rank processes, as happens when it belongs to another MPI than mpi4py's library, or
+        is torchrun; UsageError if an argument or an HPCAI_ variable is invalid.
     """
     if encrypt is not False:
         identity.ask(encrypt)
@@ -86,8 +86,6 @@ def init(comm: Any = None, *, program: str | None = None, encrypt: bool = False)
             f"hpcai.init(program={program!r}) after {earlier}; a process has one program: name it "
             "in the first call"
         )
-    if not this_job.aborts:  # a world of one; PyTorch may have made its group since the last call
-        without_mpi.warn()
     return this_job.world
 
 
@@ -110,8 +108,13 @@ def default(comm: Any = None) -> Communicator:
     communicator.
 
     Raises: UsageError if `comm` is not a communicator, or if it is None and the program has passed
-        several to `init`.
+        several to `init`; LaunchError, as `checked`.
     """
+    return checked(chosen(comm))
+
+
+def chosen(comm: Any = None) -> Communicator:
+    """As `default`, for PyTorch's backend, which leaves a group beyond MPI's ranks to Gloo."""
     if isinstance(comm, Communicator):
         return comm
     if comm is None:
@@ -138,6 +141,16 @@ def default(comm: Any = None) -> Communicator:
     from hpcai.comm.jobs import guest  # here, since most jobs have no host program
 
     return guest.communicator_on(comm)
+
+
+def checked(comm: Communicator) -> Communicator:
+    """Return the communicator.
+
+    Raises: LaunchError if it is a world of one, and PyTorch has made a larger group since `init`.
+    """
+    if comm is this_job.world and not this_job.aborts:
+        without_mpi.refuse()
+    return comm
 
 
 def is_part() -> bool:

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any
 from hpcai import ops
 from hpcai.comm.algorithms.table import ALGORITHM_NAMES
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs import arrival, ase_warning, ending
+from hpcai.comm.jobs import arrival, ase_world, ending
 from hpcai.comm.jobs.rank_exit import RankExit
 from hpcai.comm.jobs.state import this_job
-from hpcai.comm.launch import host, launcher, placement, visible_gpus
+from hpcai.comm.launch import host, launcher, placement, visible_gpus, without_mpi
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.transport.mpi import deadlines, library, ulfm
 from hpcai.comm.transport.mpi.transport import first_transport
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 def make_world(program: str) -> Communicator:
     """Return the communicator of all ranks, or of the ranks of this program if it has a name."""
     MPI = start_mpi()
+    with ending.reporting_failed_start(HpcaiError):
+        without_mpi.refuse()
     if program:
         world = _start_program(MPI, program)
     else:
@@ -181,10 +183,12 @@ def place(MPI: Any, mpi_comm: Any, is_world: bool = False) -> None:
 
 
 def prepare_process(comm: Communicator) -> None:
-    """Once per process, warn of idle cores, missing kernels, unknown variables and ASE."""
+    """Once per process, keep ASE serial, and warn of idle cores, missing kernels and variables."""
     visible_gpus.warn_of_late_variables()  # MPI may start CUDA only with its first messages
     is_first = not this_job.prepared
     this_job.prepared = True
+    if is_first and launch().size > 1:
+        ase_world.install()
     if not is_first or comm.rank != 0:
         return
     if cure := placement.idle_cores(comm.transport.describe()):
@@ -194,5 +198,3 @@ def prepare_process(comm: Communicator) -> None:
             f"the native kernels are not built; numpy folds instead, slower ({ops.remedy()})"
         )
     environment.warn_unknown("hpcai")
-    if launch().size > 1:
-        ase_warning.install()

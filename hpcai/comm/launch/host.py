@@ -10,12 +10,15 @@ import struct
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from hpcai.comm.launch.processes import ancestors as ancestors
 from hpcai.comm.launch.processes import name as name
 from hpcai.comm.launch.processes import status
 from hpcai.common import linux
+
+if TYPE_CHECKING:
+    from hpcai.comm.base.votes import Voters
 
 SIOCGIFADDR = 0x8915
 """The ioctl request for the IPv4 address of a network interface (Linux)."""
@@ -185,6 +188,14 @@ def mapped_files() -> set[str]:
 def network_id() -> str:
     """Return an identifier that is equal for the processes of one machine and network namespace."""
     return f"{boot_id()} {namespace('net')}".rstrip()
+
+
+def shares_loopback(ranks: Voters) -> bool:
+    """Return whether all ranks reach each other by loopback. Collective.
+
+    Their nodes do not tell: containers on one node may each have a network of their own.
+    """
+    return bool(ranks.allreduce_object(network_id(), lambda a, b: a if a == b else ""))
 
 
 def boot_id() -> str:

@@ -8,14 +8,19 @@ import time
 
 DIGEST_BYTES = 32
 
+LOOPBACK = "127.0.0.1"
+
 KEPT_ALIVE_S = 60
 """The idle time before a keep-alive packet, since firewalls forget silent connections."""
 
 
-def listener(backlog: int) -> socket.socket | None:
-    """Return a socket that listens on any free port; None if listening is forbidden."""
+def listener(backlog: int, is_local: bool) -> socket.socket | None:
+    """Return a socket that listens on any free port; None if listening is forbidden.
+
+    is_local: whether all peers reach this process by loopback, so that no other host needs to.
+    """
     try:
-        return socket.create_server(("", 0), backlog=backlog)
+        return socket.create_server((LOOPBACK if is_local else "", 0), backlog=backlog)
     except OSError:
         return None
 

@@ -35,6 +35,17 @@ def words(pid: int, file: str) -> list[str]:
     return linux.read(f"/proc/{pid}/{file}").split("\0")[:-1]
 
 
+def variables(pid: int) -> dict[str, str]:
+    """Return the environment with which a process has started."""
+    return dict(entry.partition("=")[::2] for entry in words(pid, "environ"))
+
+
+def has_loaded(pid: int, *libraries: str) -> bool:
+    """Return whether a process has mapped a file with one of these names in its path."""
+    mapped = linux.read(f"/proc/{pid}/maps")
+    return any(library in mapped for library in libraries)
+
+
 def children(pid: int) -> list[int]:
     """Return the children of a process's threads; none if /proc does not show them."""
     lists = Path(f"/proc/{pid}/task").glob("*/children")

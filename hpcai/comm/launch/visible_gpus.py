@@ -15,6 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from hpcai.comm.launch import processes
 from hpcai.common import log, patches
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
@@ -96,8 +97,7 @@ def warn_of_earlier_changes() -> None:
     count = _started_gpus() if "mpi4py.MPI" in sys.modules else 0
     if _started_with or not count or _torch_uses_cuda():
         return
-    entries = os.fsdecode(Path("/proc/self/environ").read_bytes()).split("\0")
-    at_launch = dict(entry.partition("=")[::2] for entry in entries)
+    at_launch = processes.variables(os.getpid())
     for name, default in READ_ONCE.items():
         setting = os.environ.get(name, default)
         if setting == at_launch.get(name, default):

@@ -160,8 +160,9 @@ def connect(transport: Transport, rail: Rail | None) -> TcpConnections | None:
     # The listener and both connections each take a file descriptor.
     descriptors.make_room()
     allowed = interfaces.allowed()
+    is_local = host.shares_loopback(transport)
     # `allowed` is None without limits, and empty if the limits leave this host no interface.
-    listener = keyed.listener(BACKLOG) if rail is not None and allowed != {} else None
+    listener = keyed.listener(BACKLOG, is_local) if rail is not None and allowed != {} else None
     with listener or contextlib.nullcontext(), contextlib.ExitStack() as opened:
         local = host.this_process(listener.getsockname()[1] if listener else 0)
         offered = local if allowed is None else local._replace(addresses=tuple(allowed.values()))

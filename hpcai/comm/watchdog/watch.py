@@ -38,7 +38,7 @@ from typing import Any
 from hpcai.comm.base import descriptors
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.launch import identity, keyed
-from hpcai.comm.launch.host import Process, process_state, this_process
+from hpcai.comm.launch.host import Process, process_state, shares_loopback, this_process
 from hpcai.comm.watchdog import askers, directory, stacks
 from hpcai.comm.watchdog.answers import (
     LEFT,
@@ -128,7 +128,7 @@ class Watch:
         self.closed = threading.Event()
         # weak: a thread that outlives the program must not keep communicators
         self.family = world.family
-        self.listener = keyed.listener(BACKLOG)
+        self.listener = keyed.listener(BACKLOG, shares_loopback(world.transport))
         self.pid = os.getpid()
         process = this_process(self.listener.getsockname()[1] if self.listener else 0)
         # Every rank draws one, but only rank 0's becomes the key.

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import operator
-import os
 import threading
 import warnings
 import weakref
@@ -13,7 +12,6 @@ from collections.abc import Generator, Iterator, Mapping, Sequence
 from typing import Any, TypedDict
 
 from hpcai.comm import Communicator, WorkGroup, job, same_values
-from hpcai.comm.launch import without_mpi
 from hpcai.common.arguments import integer, number, one_of, require
 from hpcai.common.text import counted, format_bytes, parse_bytes, short_repr
 from hpcai.common.xp import Array
@@ -198,16 +196,10 @@ def memory_of(memory: int | str | None, free_bytes: int) -> int:
 def _ranks_of(comm: Any) -> WorkGroup:
     """Return the ranks for a `comm` argument.
 
-    Raises: UsageError under torchrun without `comm`, where each process would get all samples.
+    Raises: LaunchError under torchrun without `comm`, where each process would get all samples.
     """
     if isinstance(comm, WorkGroup):
         return comm
-    sign = without_mpi.sign() if "RANK" in os.environ else ""  # other launchers get a warning
-    if comm is None and sign and job.default().size == 1:
-        raise UsageError(
-            f"{sign}, but the MPI job has only 1 rank, so every process would get all samples; "
-            "under torchrun give comm=hpcai.torch.data.ranks()"
-        )
     return WorkGroup(job.default(comm))
 
 

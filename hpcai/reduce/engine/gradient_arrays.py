@@ -17,7 +17,7 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.common.text import one_line
-from hpcai.common.xp import DTYPES, Array, namespace, to_library
+from hpcai.common.xp import DTYPES, Array, namespace, subclass_problem, to_library
 from hpcai.errors import UsageError
 from hpcai.ops import foreign, native
 from hpcai.ops.gpu import copy_launches
@@ -139,6 +139,9 @@ class GradientArrays:
     def _convert(self, index: int) -> GradientSpec:
         """Replace a leaf in `arrays` by an array of numpy or cupy, and return its spec."""
         name = self._names[index]
+        leaf = self.arrays[index]
+        if not isinstance(leaf, np.matrix) and (problem := subclass_problem(leaf)):
+            raise UsageError(f"{name}: {problem}")
         try:
             array = self._array_of(index)
         except foreign.EXPORT_ERRORS as error:

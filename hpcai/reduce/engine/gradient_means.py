@@ -18,7 +18,7 @@ from hpcai.comm.algorithms.compressed import EXACT, CompressedCall
 from hpcai.comm.base import votes
 from hpcai.comm.base.levels import has_two_levels
 from hpcai.comm.communicator import Communicator
-from hpcai.common import arena, log
+from hpcai.common import arena
 from hpcai.common.integers import round_up
 from hpcai.common.xp import Array, accumulation_dtype, namespace, to_library
 from hpcai.errors import UsageError
@@ -104,12 +104,16 @@ class MeanVotes(NamedTuple):
 VOTE_COUNT = len(MeanVotes._fields)
 
 
+class InvalidGradients(UsageError, ValueError):
+    """Gradients that cannot be averaged. Handlers for a collective's refusals catch it too."""
+
+
 def raise_first_problem(comm: Communicator, problem: str) -> None:
     """Raise the lowest rank's problem on all ranks, if any rank has one. Collective."""
     message = f"rank {comm.rank}: {problem}" if problem else ""
     first_message = votes.first(comm, message)
     if first_message:
-        raise UsageError(first_message)
+        raise InvalidGradients(first_message)
 
 
 def flat_layout(specs: Sequence[GradientSpec]) -> arena.Layout:
@@ -446,10 +450,11 @@ class GradientGroup:
         """Check that all ranks have the gradient of this parameter, and note it. Collective."""
         require_same_parameter(self._comm, self.specs[0].name, parameter)
         are_known = parameter is not None and self._parameter is not None
-        if self.reducers and are_known and parameter is not self._parameter and not self._comm.rank:
-            log.notice_once(
-                "warning: start got the parameters in another order than in the step before, so "
-                f"compression's residuals go to other parameters; {ONE_ORDER_ADVICE}"
+        has_changed = are_known and parameter is not self._parameter
+        if self.reducers and votes.any_true(self._comm, has_changed):
+            raise UsageError(
+                f"{self.specs[0].name}: start expected the parameter of the step before, whose "
+                f"residuals it keeps, got another one; {ONE_ORDER_ADVICE}"
             )
         self._parameter = parameter
 

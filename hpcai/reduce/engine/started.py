@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 
 from hpcai.comm.base import votes
 from hpcai.comm.communicator import Communicator
-from hpcai.common import log
 from hpcai.common.xp import Array
 from hpcai.errors import UsageError
 from hpcai.reduce.engine.overlaps import byte_range, shares_memory
@@ -88,18 +87,19 @@ def require_same_parameter(comm: Communicator, name: str, parameter: Any) -> Non
             os.getpid(),
         )
     first = votes.first(comm, own)
-    differs = False
+    problem = ""
     if own and first and (own.number is None or own.number != first.number):
         # The numbers prove nothing if a rank has more hooks, or if the ranks are threads.
         are_numbered_alike = own.hooks == first.hooks and own.process != first.process
-        differs = own.values != first.values or (are_numbered_alike and own.number is not None)
-        if not differs and own.hooks != first.hooks and comm.rank == comm.size - 1:
-            log.notice_once(
-                "warning: start cannot tell parameters with equal values apart, since the ranks "
-                "have different hooks; write start({name: p.grad})"
+        if own.values != first.values or (are_numbered_alike and own.number is not None):
+            problem = (
+                "start expected the gradient of the same parameter on all ranks, got different "
+                f"ones; {ONE_ORDER_ADVICE}"
             )
-    if votes.any_true(comm, differs):
-        raise UsageError(
-            f"{name}: start expected the gradient of the same parameter on all ranks, got "
-            f"different ones; {ONE_ORDER_ADVICE}"
-        )
+        elif own.hooks != first.hooks and own.process != first.process:
+            problem = (
+                "start cannot tell parameters with equal values apart, since the ranks have "
+                "different hooks; write start({name: p.grad})"
+            )
+    if first_problem := votes.first(comm, problem):
+        raise UsageError(f"{name}: {first_problem}")

@@ -11,7 +11,7 @@ import numpy as np
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.protocols import Collectives
 from hpcai.common import eager
-from hpcai.common.xp import Array, on_its_gpu
+from hpcai.common.xp import Array, on_its_gpu, subclass_problem
 from hpcai.ops import foreign, native
 
 State = Any
@@ -100,6 +100,8 @@ def with_foreign_arrays(reducer: Reducer) -> Reducer:
     @on_its_gpu
     @wraps(reducer.reduce)
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
+        if type(x) is not np.ndarray and (problem := subclass_problem(x)):
+            raise TypeError(f"{reducer.name} {problem}")
         if type(x) is np.ndarray or not foreign.is_foreign(x):
             return reducer.reduce(x, comm, state)
         with _borrow(x).using() as view:

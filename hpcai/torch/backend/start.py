@@ -137,7 +137,7 @@ def all_ranks() -> Communicator:
 
     If they are a part of the job, correct the variables that `register` has set.
     """
-    world = ready_for_call(job.default())
+    world = ready_for_call(job.chosen())
     if _exported and job.is_part():
         _exported.clear()
         node = world.split_by_node()

@@ -229,9 +229,7 @@ def fallen_back(comm, connections):
 def test_no_rank_has_connections_if_one_may_not_listen(monkeypatch):
     inner = keyed.listener
     listens = iter([True, False, True])
-    monkeypatch.setattr(
-        keyed, "listener", lambda backlog: inner(backlog) if next(listens) else None
-    )
+    monkeypatch.setattr(keyed, "listener", lambda *given: inner(*given) if next(listens) else None)
     assert not connected("abc", fallen_back)[0].closed
 
 
@@ -314,7 +312,7 @@ def test_a_crowd_of_strangers_holds_nobody_up_for_long(monkeypatch):
     inner = keyed.receive
     monkeypatch.setattr(keyed, "receive", lambda *limits: served.append(0) or inner(*limits))
     with contextlib.ExitStack() as opened:
-        listener = opened.enter_context(keyed.listener(tcp_ring.BACKLOG))
+        listener = opened.enter_context(keyed.listener(tcp_ring.BACKLOG, True))
         for _ in range(20):
             opened.enter_context(socket.create_connection(("127.0.0.1", listener.getsockname()[1])))
         assert tcp_ring._accept(listener, bytes(32), bytes(32), opened) is None

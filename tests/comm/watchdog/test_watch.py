@@ -2,6 +2,7 @@
 own.
 """
 
+import contextlib
 import errno
 import json
 import os
@@ -564,3 +565,17 @@ def test_watches_are_closed_when_they_are_replaced_or_without_communicators(monk
     watch.end_guests()
     watches = [unused, replaced, current, *guests]
     assert [each.close.call_count for each in watches] == [1, 1, 0, 1, 1]
+
+
+def test_ranks_on_one_host_listen_on_loopback_only():
+    def program(comm):
+        with contextlib.closing(watch.Watch(comm)) as watcher:
+            return watcher.listener.getsockname()[0]
+
+    assert threads.run(2, program) == ["127.0.0.1"] * 2
+
+
+@pytest.mark.parametrize("networks", ["aab", "aba", "abb", "abba"])
+def test_ranks_in_several_networks_do_not_share_loopback(monkeypatch, networks):
+    monkeypatch.setattr(host, "network_id", iter(networks).__next__)
+    assert not any(threads.run(len(networks), host.shares_loopback))

@@ -173,7 +173,7 @@ def bounds(channel):
     from hpcai import rl
 
     def space(high):
-        return Dict(copy_of_action=Box(0, 1, (4,)), force=Box(20, high, (4,)))
+        return Dict(push=Box(0, 1, (4,)), force=Box(20, high, (4,)))
 
     observation = rl.SolverEnv(channel).reset(seed=0)[0]
     with tempfile.TemporaryDirectory() as run:

@@ -232,10 +232,10 @@ def test_arguments_and_states_that_differ_between_ranks_are_refused_on_all(sourc
 
 
 def test_ranks_of_torchrun_are_not_taken_for_one_rank(source, monkeypatch):
-    monkeypatch.setattr(hpcai.comm.jobs.job, "default", lambda comm=None: threads.alone())
+    monkeypatch.setattr("hpcai.comm.jobs.state.this_job.world", threads.alone())
     monkeypatch.setenv("WORLD_SIZE", "4")
     monkeypatch.setenv("RANK", "0")
-    with pytest.raises(UsageError, match=r"would get all samples.*hpcai.torch.data.ranks"):
+    with pytest.raises(hpcai.errors.LaunchError, match=r"WORLD_SIZE is 4.*hpcai.torch.data.ranks"):
         hpcai.data.loader(source, 4)
 
 

@@ -2,7 +2,6 @@
 
 import contextlib
 import functools
-import socket
 import time
 
 import pytest
@@ -23,13 +22,10 @@ def issued(number, key=b"k" * 32):
 
 @contextlib.contextmanager
 def networks(*identities):
-    made = [
-        TlsNetwork(own, socket.create_server(("127.0.0.1", 0)))
-        for own in identities or (issued(0), issued(1))
-    ]
+    made = [TlsNetwork(own) for own in identities or (issued(0), issued(1))]
     for each in made:
         each.peers = {
-            peer.own.name: PeerAddress(f"rank {rank}", [("127.0.0.1", peer.port)])
+            peer.own.name: PeerAddress(f"rank {rank}", [("127.0.0.1", peer.listen(True))])
             for rank, peer in enumerate(made)
         }
     try:

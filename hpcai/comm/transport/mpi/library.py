@@ -22,6 +22,9 @@ FINALIZED = (
     "MPI has ended in this process and cannot start again: call hpcai.init() before MPI.Finalize()"
 )
 
+is_imported_by_hpcai = False
+"""Whether `load` has imported mpi4py.MPI before the program did."""
+
 
 def name() -> str:
     """Return the MPI library's own name and version, such as "Open MPI v5.0.11"."""
@@ -55,8 +58,10 @@ def load() -> Any:
 
     Raises: LaunchError if MPI cannot be loaded, or has already ended.
     """
+    global is_imported_by_hpcai
     ulfm.prepare()
     if "mpi4py.MPI" not in sys.modules:
+        is_imported_by_hpcai = True
         launcher.leave_shell_step()
         pmi.require_launcher()
         if launch().local_rank == 0 and (notice := mismatch.low_locked_memory()):

@@ -17,11 +17,13 @@ import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from hpcai.comm.launch import identity
+from hpcai.comm.launch import identity, keyed
 from hpcai.comm.transport.tls.connections import ANSWER, Incoming, Outgoing, TlsConnection
 from hpcai.comm.transport.tls.matching import Matcher, Transfer
 from hpcai.common.text import one_line
-from hpcai.errors import HpcaiError, IntegrityError, UsageError
+from hpcai.errors import HpcaiError, IntegrityError, LaunchError, UsageError
+
+BACKLOG = 4096
 
 STRANGERS = 256
 """The maximum number of connections whose peers have not proved their names yet.
@@ -56,16 +58,16 @@ class TlsNetwork:
     """The connections of one process.
 
     Attributes:
+        listeners: by whether they listen on loopback only.
         peers: the known processes by name.
         lost: for each peer whose connection has ended, the time and the reason.
         failure: the class and text of the error that every later request raises.
         moved: a count of events, as a sign of progress.
     """
 
-    def __init__(self, own: identity.Identity, listener: socket.socket):
+    def __init__(self, own: identity.Identity):
         self.own = own
-        self.listener = listener
-        self.port = listener.getsockname()[1]
+        self.listeners: dict[bool, socket.socket] = {}
         self.peers: dict[str, PeerAddress] = {}
         self.lost: dict[str, tuple[float, str]] = {}
         self.failure: tuple[type[HpcaiError], str] | None = None
@@ -83,12 +85,26 @@ class TlsNetwork:
         self._polled_at = 0.0
         self._expire_at = 0.0
         self._closed = False
-        listener.setblocking(False)
-        self._poller.register(listener, select.EPOLLIN)
         self._thread = threading.Thread(
             target=self._serve, daemon=True, name="hpcai watch connections"
         )
         self._thread.start()
+
+    def listen(self, is_local: bool) -> int:
+        """Return the port for peers that are all on this host, or for any. Raises: LaunchError.
+
+        A job on one host may later grow to others, so each kind is opened when it is first needed.
+        """
+        if is_local not in self.listeners:
+            listener = keyed.listener(BACKLOG, is_local)
+            if listener is None:
+                raise LaunchError(
+                    "encryption needs a TCP port on each rank, and this rank may not listen"
+                )
+            listener.setblocking(False)
+            self.listeners[is_local] = listener
+            self._poller.register(listener, select.EPOLLIN)
+        return self.listeners[is_local].getsockname()[1]
 
     # For requests.
 
@@ -143,8 +159,9 @@ class TlsNetwork:
         if not self._closed:
             self._closed = True
             self.failure = self.failure or CLOSED
-            with contextlib.suppress(OSError):
-                self.listener.shutdown(socket.SHUT_RDWR)  # wakes the thread
+            for listener in self.listeners.values():
+                with contextlib.suppress(OSError):
+                    listener.shutdown(socket.SHUT_RDWR)  # wakes the thread
             self._thread.join(1.0)
 
     def abandon(self) -> None:
@@ -155,7 +172,8 @@ class TlsNetwork:
         for connection in connections:
             if connection.socket is not None:
                 connection.socket.close()
-        self.listener.close()
+        for listener in self.listeners.values():
+            listener.close()
         self._poller.close()
 
     # For connections.
@@ -246,7 +264,8 @@ class TlsNetwork:
         ]
         for connection, events in ready:
             if connection is None:
-                self._accept()
+                for listener in list(self.listeners.values()):
+                    self._accept(listener)
             elif connection.events:
                 connection.advance(events)
                 if connection.peer:  # strangers must not keep a wait alive
@@ -259,7 +278,7 @@ class TlsNetwork:
             for outgoing in self.outgoing.values():
                 outgoing.expire(now)
 
-    def _accept(self) -> None:
+    def _accept(self, listener: socket.socket) -> None:
         """Accept a connection. The oldest of those without a known peer makes room, if needed."""
         # Keep those that are still open, and so watched for events, and have proved no name.
         self._strangers = [
@@ -268,7 +287,7 @@ class TlsNetwork:
         if len(self._strangers) >= STRANGERS:
             self._strangers.pop(0).close()
         try:
-            accepted, _address = self.listener.accept()
+            accepted, _address = listener.accept()
             with accepted:  # TLS takes over the descriptor, so this closes it only after an error
                 self._strangers.append(Incoming(self, accepted))
         except OSError as error:

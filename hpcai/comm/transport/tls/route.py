@@ -34,7 +34,6 @@ from hpcai.common.xp import Array
 from hpcai.errors import (
     HpcaiError,
     IntegrityError,
-    LaunchError,
     RankFailed,
     RankMismatch,
     UsageError,
@@ -48,8 +47,6 @@ RECORD_BYTES = 2048
 
 ADDRESSES = 16
 """The maximum number of addresses in a record."""
-
-BACKLOG = 4096
 
 SPIN_S = 0.0002
 """How long a wait polls after the last progress, before it sleeps until bytes can move."""
@@ -257,9 +254,14 @@ def meet(comm: Any) -> Route:
     """
     from hpcai.comm.transport.tls.network import STRANGERS, PeerAddress
 
+    # Bytes, since a pickle from MPI's unauthenticated connections could run code.
+    own_network = _hash(host.network_id().encode())
+    networks = bytearray(len(own_network) * comm.size)
+    comm.Allgather(own_network, networks)
+    is_local = networks == own_network * comm.size
     try:
         network = _network()
-        process = host.this_process(network.port)
+        process = host.this_process(network.listen(is_local))
         record = _signed_record(network, process)
     except HpcaiError as error:
         # A signature of zeros marks an error message.
@@ -321,14 +323,10 @@ def _on_all_ranks(error: HpcaiError) -> HpcaiError:
 
 @functools.cache
 def _network() -> TlsNetwork:
-    """Return this process's network. Raises: UsageError, LaunchError."""
+    """Return this process's network. Raises: UsageError."""
     from hpcai.comm.transport.tls.network import TlsNetwork
 
-    own = identity.own()
-    listener = keyed.listener(BACKLOG)
-    if listener is None:
-        raise LaunchError("encryption needs a TCP port on each rank, and this rank may not listen")
-    network = TlsNetwork(own, listener)
+    network = TlsNetwork(identity.own())
     atexit.register(network.end)
     os.register_at_fork(after_in_child=network.abandon)
     return network

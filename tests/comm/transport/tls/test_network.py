@@ -129,7 +129,7 @@ def test_no_message_goes_to_a_process_that_cannot_prove_its_name(who):
     with networks(
         issued(0), issued(1), issued(2, b"x" * 32) if who == "another key" else issued(2)
     ) as (a, b, wrong):
-        a.peers[b.own.name] = PeerAddress("rank 1", [("127.0.0.1", wrong.port)])
+        a.peers[b.own.name] = PeerAddress("rank 1", [("127.0.0.1", wrong.listen(True))])
         parcel = send(a, b, b"secret")
         until(lambda: a.lost, a, wrong)
         assert (
@@ -153,7 +153,7 @@ def test_a_stranger_delivers_nothing_and_ends_nothing(stranger):
         parcel, memory = receive(b, None, 4)
         with (
             contextlib.suppress(ssl.SSLError, ConnectionError),
-            socket.create_connection(("127.0.0.1", b.port), 60) as plain,
+            socket.create_connection(("127.0.0.1", b.listen(True)), 60) as plain,
             plain if stranger == "no TLS" else context.wrap_socket(plain) as connection,
         ):
             connection.sendall(connections.HEADER.pack(CONTEXT, 0, 4, 0) + b"fake")
@@ -167,7 +167,7 @@ def test_silent_strangers_are_limited_and_keep_no_rank_out(monkeypatch):
     monkeypatch.setattr(network, "STRANGERS", 4)
     with networks() as (a, b), contextlib.ExitStack() as opened:
         for _ in range(20):
-            opened.enter_context(socket.create_connection(("127.0.0.1", b.port)))
+            opened.enter_context(socket.create_connection(("127.0.0.1", b.listen(True))))
         parcel, _ = receive(b, a, 1)
         send(a, b, b"x")
         until(lambda: parcel.complete, a, b)
@@ -193,7 +193,7 @@ def tampered(strike, rng):
 
     Return how the receiver has refused it.
     """
-    with networks() as (a, b), a._lock, b._lock, contextlib.closing(Relay(b.port)) as relay:
+    with networks() as (a, b), a._lock, b._lock, contextlib.closing(Relay(b.listen(True))) as relay:
         a.peers[b.own.name] = PeerAddress("rank 1", [("127.0.0.1", relay.port)])
         first, _ = receive(b, a, 1)
         send(a, b, b"x")
@@ -278,7 +278,7 @@ def test_the_end_waits_some_seconds_for_unsent_messages(pair, monkeypatch, is_ca
         a.cancel(CONTEXT)
     a.end()
     assert (sum(clock.naps), a.failure[0]) == (waited_s, UsageError)
-    assert not a.listener.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
+    assert not a.listeners[True].getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
 
 
 def test_a_forked_child_closes_all_descriptors_and_sends_nothing(pair):
@@ -288,7 +288,7 @@ def test_a_forked_child_closes_all_descriptors_and_sends_nothing(pair):
     send(a, a, b"x")
     a.poll(1)
     [link] = a.outgoing.values()
-    assert (link.socket.fileno(), a.listener.fileno(), a._poller.closed) == (-1, -1, True)
+    assert (link.socket.fileno(), a.listeners[True].fileno(), a._poller.closed) == (-1, -1, True)
 
 
 def test_a_message_within_another_is_refused(pair):
@@ -320,13 +320,12 @@ def test_a_poll_sleeps_if_asked_to_and_counts_only_known_peers_as_progress(pair)
 
 def test_without_descriptors_the_oldest_stranger_goes_and_at_last_the_network_fails(pair):
     a, _ = pair
-    a.listener.close()
-    a.listener = Mock(accept=Mock(side_effect=OSError(errno.EMFILE, "")))
+    listener = Mock(accept=Mock(side_effect=OSError(errno.EMFILE, "")))
     a._strangers = links = [Mock(peer="known"), Mock(peer=""), Mock(peer="")]
     for closed in ([0, 1, 0], [0, 1, 1]):
-        a._accept()
+        a._accept(listener)
         assert ([link.close.call_count for link in links], a.failure) == (closed, None)
-    a._accept()
+    a._accept(listener)
     assert "ulimit -n" in a.failure[1]
 
 
@@ -345,3 +344,13 @@ def test_a_receive_passes_over_messages_of_other_senders(pair):
     send(a, b, b"x")
     until(lambda: other.complete or own.complete, a, b)
     assert not own.complete
+
+
+def test_only_peers_on_other_hosts_open_a_port_beyond_loopback(pair, monkeypatch):
+    a, _ = pair
+    assert [each.getsockname()[0] for each in a.listeners.values()] == ["127.0.0.1"]
+    port = a.listen(True)
+    listener = Mock(return_value=socket.create_server(("127.0.0.1", 0)))
+    monkeypatch.setattr("hpcai.comm.launch.keyed.listener", listener)
+    assert a.listen(False) == a.listen(False) != port == a.listen(True)
+    assert [call.args[1] for call in listener.call_args_list] == [False]

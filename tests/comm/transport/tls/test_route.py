@@ -12,7 +12,7 @@ from hpcai.comm.launch.host import Process
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.mpi.transport import require_same_choice
 from hpcai.comm.transport.tls import route
-from hpcai.comm.transport.tls.network import STRANGERS
+from hpcai.comm.transport.tls.network import STRANGERS, TlsNetwork
 from hpcai.comm.transport.tls.route import Route, TlsRequest
 from hpcai.errors import (
     IntegrityError,
@@ -105,10 +105,9 @@ def test_a_rank_notices_that_its_own_address_came_back_changed():
 
 
 def test_a_rank_that_may_not_listen_says_so(monkeypatch):
-    monkeypatch.setattr(route.identity, "own", lambda: None)
-    monkeypatch.setattr(route.keyed, "listener", lambda backlog: None)
+    monkeypatch.setattr(route.keyed, "listener", lambda *_: None)
     with pytest.raises(LaunchError, match="encryption needs a TCP port on each rank"):
-        route._network.__wrapped__()
+        TlsNetwork.listen(Mock(listeners={}), True)
 
 
 def test_derived_routes_have_contexts_of_their_own_that_all_ranks_agree_on():
@@ -183,19 +182,21 @@ def second_of_two(first):
     """Return a communicator whose rank 0 gives `first` to an allgather; None: the same bytes."""
 
     def allgather(own, table):
-        memoryview(table)[:] = (first or own) + own
+        memoryview(table)[:] = (first or own)[: len(own)] + own
 
     return SimpleNamespace(rank=1, size=2, Allgather=allgather)
 
 
 def test_ranks_meet_only_if_all_have_the_same_key(monkeypatch):
-    network = SimpleNamespace(own=issued(1), port=5, peers={})
+    network = SimpleNamespace(own=issued(1), listen=Mock(return_value=5), peers={})
     monkeypatch.setattr(route, "_network", Mock(return_value=network))
     monkeypatch.setattr(identity, "own", lambda: network.own)
     monkeypatch.setattr(route.descriptors, "make_room", Mock())
     friend = route._signed_record(Mock(own=issued(0)), HERE)
     assert route.meet(second_of_two(friend)).names == [issued(0).name, issued(1).name]
     route.descriptors.make_room.assert_called_once_with(4 + STRANGERS)
+    route.meet(second_of_two(None))
+    assert [call.args for call in network.listen.call_args_list] == [(False,), (True,)]
     stranger = route._signed_record(Mock(own=issued(2, b"x" * 32)), HERE)
     with pytest.raises(UsageError, match="got another key on rank 0,"):
         route.meet(second_of_two(stranger))
