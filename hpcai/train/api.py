@@ -37,7 +37,7 @@ from hpcai.train import loop
 from hpcai.train.builders import device, parts, user_objects
 from hpcai.train.builders.teacher import flat_parameters
 from hpcai.train.history import Progress
-from hpcai.train.named_inputs import with_all_inputs
+from hpcai.train.named_inputs import with_all_inputs, with_place_rule
 from hpcai.train.options import own_name, parser
 from hpcai.train.options.options import Options
 from hpcai.train.reporting import outputs
@@ -261,7 +261,8 @@ class Trained:
             )
         dtype = np.float64 if self.options.dtype == "f64" else np.float32
         encoding = self.data.encoding or {}
-        samples = as_frame(with_all_inputs(samples, self.data.inputs | encoding))
+        described = with_place_rule(self.data.inputs | encoding, self.options.model)
+        samples = as_frame(with_all_inputs(samples, described))
         if encoding.get("columns") and is_frame(samples):
             from hpcai.data.table.apply import frame_chunk  # here, since it imports Arrow
 

@@ -72,22 +72,15 @@ def _in_order_of(dataset: Any, array: Any) -> Any:
     return array
 
 
-def for_other_cells(
-    encoding: dict[str, Any], model: str, ignored: Sequence[str] = ()
-) -> dict[str, Any]:
-    """Return an encoding whose axes say which coordinates may differ from those of training.
+def with_place_rule(encoding: dict[str, Any], model: str | None) -> dict[str, Any]:
+    """Return an encoding whose axes say whether the model fits a grid at another place.
 
-    model: the built-in model's name. An fcn fits any place, unless cells have means or a mask.
-    ignored: the coordinates that the user does not want compared.
+    An fcn treats all cells alike, unless they have their own means or a mask.
     """
-    if "axes" not in encoding:
+    if model != "fcn" or "axes" not in encoding or encoding["axes"].get("own_model"):
         return encoding
     by_cell = {*encoding, *DataSpec.parse(encoding).label} & {"cell_means", "mask"}
-    changes = {
-        "ignored": [*encoding["axes"]["ignored"], *ignored],
-        "fits_any_place": model == "fcn" and not by_cell,
-    }
-    return encoding | {"axes": encoding["axes"] | changes}
+    return encoding | {"axes": encoding["axes"] | {"fits_any_place": not by_cell}}
 
 
 def axes_to_predict(encoding: Mapping[str, Any], labeled: bool) -> dict[str, Any]:

@@ -270,7 +270,7 @@ def test_tiles_never_get_the_coordinates_of_another(tmp_path):
     data = weather()
     south = data.assign_coords(lat=data.lat - 80)
     folder = write(tmp_path / "tiles", [data, south])
-    fit(folder, label_column="soil")
+    fit(folder, label_column="soil", ignore_columns=["lat"])
     for rows in ("all", "test"):
         assert {*predicted_file(folder, rows=rows).coords} == {"time", "lon"}
     assert (predicted_file(f"{folder}/1.nc").lat.values == south.lat.values).all()

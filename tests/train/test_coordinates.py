@@ -7,8 +7,10 @@ import numpy as np
 import pytest
 
 import hpcai
+from hpcai.comm import threads
 from hpcai.data.loading.formats import axis_rules, times
 from hpcai.errors import DataError
+from hpcai.train.setup import data_files
 from tests.support.fields import DIMS, fit, give_rules, predict, predicted_file, weather, write, xr
 
 pd = pytest.importorskip("pandas")
@@ -68,7 +70,7 @@ def test_a_downscaled_field_has_the_targets_grid(tmp_path, capsys, layout):
     for given in data, coarse.rename(air=name).sortby("lat"), coarse.air:
         assert_lies_on(predicted_file(given)[output], fine.soil)
     elsewhere = coarse.air.assign_coords(lat=[13, 12, 11])
-    assert "lat" not in predicted_file(elsewhere).coords
+    assert "lat" not in predicted_file(elsewhere, ignore_columns="lat").coords
 
 
 def test_groups_are_matched_by_their_own_coordinates_and_times(capsys):
@@ -78,10 +80,10 @@ def test_groups_are_matched_by_their_own_coordinates_and_times(capsys):
     assert_lies_on(predicted_file("a.nc").b_soil.sortby("lat"), soil.soil)
 
     later = soil.assign_coords(time=soil.time + np.timedelta64(6, "h"), lat=soil.lat + 0.5)
-    train(as_groups("b.nc", a=air, b=later), label_column="b/soil")
-    warnings = capsys.readouterr().err
-    assert "paired by position" in warnings
-    assert "lat has other values than in a/air, so its cells are taken by position" in warnings
+    with pytest.raises(DataError, match="expected b/soil at the same values of time as a/air"):
+        train(as_groups("b.nc", a=air, b=later), label_column="b/soil")
+    train("b.nc", label_column="b/soil", ignore_columns=["time"])
+    assert "put lat in the order that a/air has" in capsys.readouterr().err
     assert_lies_on(predicted_file("b.nc").b_soil.sortby("lat"), later.soil)
 
 
@@ -133,22 +135,109 @@ def test_stations_are_matched_by_any_coordinates_and_keep_them(capsys, kind):
     assert "station" not in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(
-    "trained, given, warning",
-    [
-        ({"id": range(6)}, {}, "station shares no coordinate"),
-        ({}, {"id": range(6)}, "station shares no coordinate"),
-        ({"lat": [1, 1, 2, 2, 3, 3]}, {"lat": [2, 1, 1, 2, 3, 3]}, "taken by position"),
-        ({"id": [1, 2, 3, 4, 9000, 9001]}, {"id": [1, 2, 3, 4, 9000, 9002]}, "taken by position"),
-        ({"id": [1, 9, 3, 7, 4, 5]}, {"id": [15, 19, 13, 17, 14, 11]}, "taken by position"),
-        ({"station": range(6), "id": range(6)}, {"station": range(6), "id": SHUFFLED}, "of id"),
-    ],
-)
-def test_cells_that_cannot_be_matched_keep_their_positions_with_a_warning(trained, given, warning):
+@pytest.mark.parametrize("trained, given", [({"id": range(6)}, {}), ({}, {"id": range(6)})])
+def test_cells_without_coordinates_keep_their_positions(trained, given):
     run = train(stations(**trained))
-    with pytest.warns(UserWarning, match=warning):
+    with pytest.warns(UserWarning, match="station has no coordinate"):
         predicted = run.predict(stations(**given))
     np.testing.assert_array_equal(predicted, run.predict({"air": stations().air.values}))
+
+
+@pytest.mark.parametrize(
+    "trained, given, name",
+    [
+        ({"station": NAMES}, {"station": [*NAMES[1:], "g"]}, "station"),
+        ({"name": NAMES}, {"id": range(6)}, "id"),
+        ({"lat": [1, 1, 2, 2, 3, 3]}, {"lat": [2, 1, 1, 2, 3, 3]}, "lat"),
+        ({"id": [1, 2, 3, 4, 9000, 9001]}, {"id": [1, 2, 3, 4, 9000, 9002]}, "id"),
+        ({"id": [1, 9, 3, 7, 4, 5]}, {"id": [15, 19, 13, 17, 14, 11]}, "id"),
+        ({"station": range(6), "id": range(6)}, {"station": range(6), "id": SHUFFLED}, "id"),
+    ],
+)
+def test_other_cells_are_refused_unless_their_coordinate_is_ignored(trained, given, name):
+    run = train(stations(**trained))
+    for predict_by in run.predict, predict:
+        with pytest.raises(DataError, match=f"give --ignore-columns {name} "):
+            predict_by(stations(**given))
+    predicted = predict(stations(**given), ignore_columns=name).columns["prediction"]
+    np.testing.assert_allclose(predicted, run.predict({"air": stations().air.values}), rtol=1e-6)
+
+
+def test_other_stations_are_refused_wherever_they_meet_those_of_a_run(tmp_path):
+    old, new = stations(id=range(6)), stations(id=range(1, 7))
+    later = new.assign_coords(time=new.time + 12)
+    train(old, run_dir="first")
+    years = write(tmp_path / "years", [old, later])
+    write(tmp_path / "split", [])
+    old.to_netcdf("split/train.nc")
+    later.to_netcdf("split/test.nc")
+    variables = write(tmp_path / "variables", [old[["air"]], new[["soil"]]])
+    for data, options in (years, {}), ("split", {}), (variables, {}), (new, {"weights": "first"}):
+        with pytest.raises(DataError, match="give --ignore-columns id"):
+            train(data, **options)
+        train(data, ignore_columns=["id"], **options)
+    with pytest.raises(DataError, match="give --ignore-columns id"):
+        hpcai.data.loader(years, 4, threads.alone())
+    assert hpcai.data.loader(years, 4, threads.alone(), ignore=["id"]).samples == 24
+
+
+@pytest.mark.promise
+@pytest.mark.filterwarnings("ignore:did not find")
+def test_a_stored_run_on_tiles_and_on_a_part_of_a_series_resumes(tmp_path, monkeypatch):
+    for number in range(2):
+        tile = field("air", np.arange(3) + 9 * number).assign(soil=lambda data: data.air)
+        tile.to_netcdf(f"{number}-of-3.nc")
+    options = {"lr": 0.01, "lr_schedule": "constant"}
+    with monkeypatch.context() as patch:
+        patch.setattr(data_files, "_with_stored_files", lambda open_, rule, _: open_(rule, True))
+        whole = train("*.nc", run_dir="whole", epochs=2, **options)
+        train("*.nc", **options)
+    resumed = train("*.nc", resume="auto", epochs=2, **options)
+    assert resumed.summary["test_loss"] == whole.summary["test_loss"]
+    with pytest.raises(DataError, match="2-of-3.nc is broken"):
+        train("*.nc", run_dir="new")
+
+
+def test_an_ignored_number_leaves_the_matching_to_the_ids():
+    data = stations(station=range(6), id=range(10, 16))
+    train(data)
+    renumbered = data.isel(station=SHUFFLED).assign_coords(station=range(6))
+    predicted = predicted_file(renumbered, ignore_columns="station").soil
+    np.testing.assert_allclose(predicted, 0 * predicted - 100 * (predicted.id - 10), atol=15)
+
+
+def test_series_of_other_dates_are_predicted():
+    data = stations(station=NAMES).transpose()
+    run = train(data.assign_coords(time=pd.date_range("2001", periods=12, freq="MS")))
+    later = data.assign_coords(time=pd.date_range("2003-06", periods=12, freq="MS"))
+    assert len(run.predict(later)) == 6
+    with pytest.raises(DataError, match="expected the time of training's first file"):
+        run.predict(data.assign_coords(time=pd.date_range("2001", periods=12)))
+
+
+def test_names_that_are_not_utf8_stay_apart():
+    data = stations(station=[name.encode("latin-1") for name in ("Ås", "Øs", *"cdef")])
+    data.to_netcdf("a.nc")
+    data.isel(station=[1, 0, 2, 3, 4, 5]).to_netcdf("b.nc")
+    train("a.nc", lr=0.01)
+    assert (predicted_file("a.nc").station == data.station).all()
+    xr.testing.assert_identical(predicted_file("b.nc"), predicted_file("a.nc"))
+
+
+def test_another_variable_is_not_taken_for_the_only_input():
+    run = train(stations())
+    stations().rename(air="wind").to_netcdf("wind.nc")
+    with pytest.raises(DataError, match="has no column 'air'"):
+        predict("wind.nc")
+    with pytest.raises(DataError, match="has no column 'air'"):
+        run.predict(stations().rename(air="wind")[["wind"]])
+
+
+def test_the_rows_of_one_file_keep_its_order():
+    data = stations()
+    run = train(data, lr=0.01)
+    data.isel(time=BACKWARDS).to_netcdf("a.nc")
+    np.testing.assert_allclose(predict("a.nc").columns["prediction"], run.predict(data)[::-1], 1e-6)
 
 
 def test_an_auxiliary_coordinate_does_not_choose_the_model():
@@ -165,7 +254,7 @@ def test_a_curvilinear_grid_is_matched_and_written_whatever_its_names(tmp_path):
     for given in data, turned, turned[["air"]]:
         assert_lies_on(predicted_file(given).soil, data.soil)
     tiles = write(tmp_path / "tiles", [data, data.assign_coords(phi=data.phi + 9)])
-    assert {*predicted_file(tiles).coords} == {"time", "theta"}
+    assert {*predicted_file(tiles, ignore_columns="phi").coords} == {"time", "theta"}
 
 
 def test_the_coordinates_of_a_large_mesh_stay_out_of_the_checkpoint(monkeypatch, capsys):
@@ -175,8 +264,8 @@ def test_the_coordinates_of_a_large_mesh_stay_out_of_the_checkpoint(monkeypatch,
     assert "5.125" not in json.dumps(hpcai.load("run").encoding["axes"])
     assert_lies_on(predicted_file(data).soil, data.soil)
     assert "station" not in capsys.readouterr().err
-    predict(data.isel(station=BACKWARDS))
-    assert "taken by position" in capsys.readouterr().err
+    with pytest.raises(DataError, match="expected the lat of training's first file"):
+        predict(data.isel(station=BACKWARDS))
 
 
 def test_dims_pair_up_by_whole_names_and_attributes():
@@ -188,12 +277,11 @@ def test_dims_pair_up_by_whole_names_and_attributes():
 
     square = field("air", [4, 3, 2, 1]).assign(soil=lambda data: data.air).drop_vars(["lat", "lon"])
     run = train(square.rename(lat="lattice", lon="along"))
-    with pytest.warns(UserWarning, match="in this order"):
-        predicted = run.predict(square.rename(lat="alone", lon="latent"))
-    np.testing.assert_array_equal(predicted, run.predict({"air": square.air.values}))
+    with pytest.raises(DataError, match="expected the dims lattice, along"):
+        run.predict(square.rename(lat="alone", lon="latent"))
 
     run = train(stations(station=range(0, 60, 10)).rename(station="along"))
-    with pytest.warns(UserWarning, match="along has other values"):
+    with pytest.raises(DataError, match="expected the along of"):
         run.predict(stations(station=range(360, 420, 10)).rename(station="along"))
 
 
@@ -309,11 +397,11 @@ def test_samples_keep_their_names_and_places():
     xr.testing.assert_equal(predicted_file(data).coords.to_dataset(), data.coords.to_dataset())
 
 
-def test_samples_of_groups_that_are_paired_by_position_get_a_warning(capsys):
+def test_samples_of_groups_are_not_paired_with_other_stations():
     data = stations(station=NAMES).transpose()
     path = as_groups("a.nc", a=data[["air"]], b=data[["soil"]].isel(station=SHUFFLED))
-    train(path, label_column="b/soil", sample_dim="station")
-    assert "station is taken by position" in capsys.readouterr().err
+    with pytest.raises(DataError, match="b/soil: expected the station of a/air"):
+        train(path, label_column="b/soil", sample_dim="station")
 
 
 def test_the_dataarrays_of_a_dict_are_matched_with_each_other():
@@ -322,8 +410,10 @@ def test_the_dataarrays_of_a_dict_are_matched_with_each_other():
     shuffled = {"air": data.air, "wind": data.wind.isel(station=SHUFFLED)}
     np.testing.assert_array_equal(run.predict(shuffled), run.predict(data))
     later = {"air": data.air, "wind": data.wind.assign_coords(time=data.time + 1)}
-    with pytest.warns(UserWarning, match="wind and air have different time coordinates"):
-        np.testing.assert_array_equal(run.predict(later), run.predict(data))
+    with pytest.raises(DataError, match="expected wind at the same values of time as air"):
+        run.predict(later)
+    later["wind"] = later["wind"].drop_vars("time")
+    np.testing.assert_array_equal(run.predict(later), run.predict(data))
 
 
 def test_every_sample_of_a_dataset_gets_a_prediction_in_its_order(capsys):
@@ -404,11 +494,12 @@ def test_a_grid_around_a_pole_is_said_to_go_by_position(capsys):
     assert "do not tell the direction of y" in capsys.readouterr().err
 
 
-def test_uneven_levels_are_compared_by_their_own_distances(capsys):
+def test_uneven_levels_are_compared_by_their_own_distances():
     train(field("air", [0.01, 0.02, 1, 1000]).assign(soil=lambda data: data.air))
     later = field("air", [0.1, 0.5, 1, 1000])
-    assert (predicted_file(later).lat.values == later.lat.values).all()
-    assert "lat has other values" in capsys.readouterr().err
+    with pytest.raises(DataError, match="expected the lat of"):
+        predict(later)
+    assert (predicted_file(later, ignore_columns="lat").lat.values == later.lat.values).all()
 
 
 def test_steps_below_a_microsecond_are_continued():

@@ -56,14 +56,14 @@ def test_any_layout_of_the_same_data_gives_the_same_losses_and_predictions(tmp_p
     expected = predicted_file("a.nc")
     for name, layout in LAYOUTS.items():
         folder = write(tmp_path / name, layout(weather()))
-        xr.testing.assert_identical(predicted_file(folder), expected)
+        xr.testing.assert_identical(predicted_file(folder).sortby("time"), expected)
         other = fit(folder, run_dir="other", ranks=2, **options)
         assert other.summary["test_loss"] == pytest.approx(plain.summary["test_loss"], 1e-5), name
         again = predicted_file("a.nc", "other").transpose(*DIMS).reindex_like(expected)
         xr.testing.assert_allclose(again, expected, rtol=1e-7)
 
 
-def test_a_difference_that_cannot_be_turned_is_named(tmp_path, capsys):
+def test_a_difference_that_cannot_be_turned_is_named(tmp_path):
     data = weather()
     data.to_netcdf("a.nc")
     fit("a.nc", label_column="soil")
@@ -73,8 +73,8 @@ def test_a_difference_that_cannot_be_turned_is_named(tmp_path, capsys):
     with pytest.raises(DataError, match=r"expected wind \(20 samples\) at the same values of time"):
         predict(write(tmp_path / "gap", by_variable(data)[:3]))
     data.assign_coords(lat=data.lat + 5).to_netcdf("shifted.nc")
-    predict("shifted.nc")
-    assert "lat has other values" in capsys.readouterr().err
+    with pytest.raises(DataError, match="expected the lat of training's first file"):
+        predict("shifted.nc")  # the model has the mean of each cell
     with pytest.raises(UsageError, match="time, lat, lon, file as --sample-dim, got day"):
         fit("a.nc", label_column="soil", sample_dim="day")
     assert fit("a.nc", label_column="soil", sample_dim="lon").data.shape == (30, 8, 2)
@@ -260,7 +260,20 @@ def test_predictions_lie_where_their_inputs_do():
     other.to_netcdf("b.nc")
     xr.testing.assert_identical(predicted_file("b.nc", labels=False), expected)
     data.assign_coords(lat=data.lat - 80).to_netcdf("c.nc")
-    assert (predicted_file("c.nc", labels=False).lat.values == data.lat.values - 80).all()
+    south = predicted_file("c.nc", labels=False, ignore_columns="lat")
+    assert (south.lat.values == data.lat.values - 80).all()
+
+
+def test_only_an_fcn_fits_another_place_and_only_with_the_same_spacing():
+    data = weather()[["wind"]].assign(y=lambda data: 2 * data.wind)
+    south = data.assign_coords(lat=data.lat - 80)
+    trained = fit(data)
+    np.testing.assert_array_equal(trained.predict(south), trained.predict(data))
+    assert (predicted_file(south).lat.values == south.lat.values).all()
+    with pytest.raises(DataError, match="expected the lat of"):
+        predict(data.assign_coords(lat=data.lat / 2))
+    with pytest.raises(DataError, match="expected the lat of"):
+        fit(data, "mlp").predict(south)
 
 
 def like_wrf(data):

@@ -170,7 +170,8 @@ class Listing:
             names = (file.name for file in self.files)
             return {name.removesuffix(base) for name in names if name.endswith(f"/{base}")}
 
-        runs = tuple(folders_with("metrics.jsonl") & folders_with(".lock"))
+        with_logs = folders_with("metrics.jsonl") | folders_with("events.jsonl")
+        runs = tuple(with_logs & folders_with(".lock"))
         if runs:
             self._drop("of training runs", lambda file: file.name.startswith(runs))
 

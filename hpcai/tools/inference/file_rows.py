@@ -66,12 +66,14 @@ def find_rows(
     ranks: WorkGroup,
     labeled: bool = True,
     storage: Storage | None = None,
+    ignore: Sequence[str] = (),
 ) -> FileRows:
     """Return "all" samples of a source, or those that training took for "test" or "train".
 
     Collective.
 
     encoding: the model's, with the fields of Dataset.inputs.
+    ignore: the coordinates that are not compared.
     Raises: UsageError, DataError, on all ranks.
     """
     memory = memory_limit(None, ranks)
@@ -86,7 +88,7 @@ def find_rows(
     options = ReadOptions(
         memory // 2, as_table=True, listing=rule, is_ordered=True, unread_npy=unread
     )
-    options = options._replace(fills=record.get("fills", options.fills))
+    options = options._replace(fills=record.get("fills", options.fills), ignore=(*ignore,))
     if "axes" in encoding:
         axes = (
             axes_to_predict(encoding, labeled)
@@ -96,6 +98,7 @@ def find_rows(
         if storage and subset == "all":  # a program expects its rows in the order that it gave
             axes["only_scores" if labeled and axes["lead"] else "keeps_order"] = True
         axes["ignored"] = [name for name in axes["ignored"] if not is_kept(name, keep)]
+        axes["ignored"] += ignore
         if axes.get("inputs"):
             axes["inputs"] += keep
         options = options._replace(axes=axes)

@@ -29,7 +29,13 @@ from hpcai.data.source import batch_into, windows
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.parallel.predictor import MAX_ELEMENTS
 from hpcai.tools.inference.model import Restored
-from hpcai.train.named_inputs import as_dataset, is_xarray, with_all_inputs, with_all_targets
+from hpcai.train.named_inputs import (
+    as_dataset,
+    is_xarray,
+    with_all_inputs,
+    with_all_targets,
+    with_place_rule,
+)
 
 if TYPE_CHECKING:
     from hpcai.data.loading.index import SourceIndex
@@ -95,6 +101,7 @@ class RowSelection(NamedTuple):
         keep: the columns of a table that go into the output.
         decimal: as the option of training.
         encoding: as the option of training.
+        ignore: the coordinates that are not compared with those of training.
     """
 
     subset: Subset = "all"
@@ -103,6 +110,7 @@ class RowSelection(NamedTuple):
     keep: Sequence[str] = ()
     decimal: str = ""
     encoding: str = ""
+    ignore: Sequence[str] = ()
 
 
 def open_on_all(
@@ -186,12 +194,13 @@ def _open_files(
         ranks.on_root(lambda: _require_same_tokenizer(place, restored))
     rows = file_rows.find_rows(
         place,
-        restored.encoding,
+        with_place_rule(restored.encoding, restored.identity.get("model")),
         selection.subset,
         selection.keep,
         ranks,
         selection.labeled,
         storage,
+        selection.ignore,
     )
 
     by_position = partial(_encode_unnamed, restored, selection)
@@ -206,7 +215,7 @@ def _open_files(
         selection.subset,
         selection.labeled,
         held_out.identity_of(rows.samples),
-        [*files.kept],
+        [*files.kept, *selection.ignore],
         size,
     ]
     bytes_per_token = 1.0

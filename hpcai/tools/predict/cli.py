@@ -46,6 +46,9 @@ class PredictOptions:
     keep_columns: str = option(
         "", "columns of a table to write before the predictions, as A,B,...; '*' keeps all"
     )
+    ignore_columns: str = option(
+        "", "coordinates that may differ from training's, as lat,lon; their cells go by position"
+    )
     decimal: str | None = option(
         None,
         "a table's decimal mark, . or , (default: guessed)",
@@ -91,6 +94,7 @@ def _run(comm: Communicator, arguments: Sequence[str]) -> None:
         mesh=options.mesh,
         data_dir=options.data_dir,
         keep_columns=options.keep_columns,
+        ignore_columns=options.ignore_columns,
         decimal=options.decimal,
         encoding=options.encoding,
         plot=options.plot,

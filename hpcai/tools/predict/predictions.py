@@ -69,6 +69,7 @@ def predictions(
     data_dir: str | None = None,
     model: Any = None,
     keep_columns: str | Sequence[str] = (),
+    ignore_columns: str | Sequence[str] = (),
     decimal: str | None = None,
     encoding: str | None = None,
     plot: str | Path | None = None,
@@ -94,6 +95,8 @@ def predictions(
         keep_columns: columns of a table that come before the predictions, as a list or as A,B,...;
             * is a wildcard. A CSV file then has the delimiter, the decimal mark and the encoding of
             the data.
+        ignore_columns: coordinates that may differ from those of training, such as lat,lon. Their
+            cells are taken by position.
         decimal: the decimal mark of a table, if it cannot be guessed.
         encoding: the character encoding of a table, if it is not UTF-8. With rows="test" the
             default is that of training.
@@ -123,11 +126,8 @@ def predictions(
     restored = with_sparse_kernels(restore(checkpoint, rank_mesh, user_model))
     if decimal not in (None, ".", ","):
         raise UsageError(f"decimal: expected '.' or ',', got {decimal!r}")
-    if isinstance(keep_columns, str):
-        keep = [name for name in keep_columns.split(",") if name]
-    else:
-        keep = [str(name) for name in keep_columns]
-    selection = RowSelection(rows, labels, data_dir, keep, decimal or "", encoding or "")
+    keep, ignore = _names(keep_columns), _names(ignore_columns)
+    selection = RowSelection(rows, labels, data_dir, keep, decimal or "", encoding or "", ignore)
     predict = partial(_predict, restored, data, top, outputs)
     if labels and rows == "all" and is_xarray(data, restored.encoding):
         predicted = _predict_every_sample(predict, restored, selection, output, plot)
@@ -152,6 +152,10 @@ def _require_writable(
 def _write_summary(path: Path, predicted: Predictions) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(json.dumps(predicted.summary, indent=2) + "\n")
+
+
+def _names(columns: str | Sequence[str]) -> list[str]:
+    return [*filter(None, columns.split(","))] if isinstance(columns, str) else [*map(str, columns)]
 
 
 def _predict(
