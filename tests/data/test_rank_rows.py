@@ -41,8 +41,11 @@ SAME = {
     "a frame and its label": lambda rank: (frame(rank), "y"),
     "a frame and labels": lambda rank: (frame(rank)[["a"]], frame(rank)["y"]),
 }
-RELATED = {"test rows kept aside": lambda rank: split(rank)[:2], "scaled after the split": scaled}
 SHARDS = {
+    "test rows kept aside": lambda rank: split(rank)[:2],
+    "scaled after the split": scaled,
+    "shards that overlap": lambda rank: (X[50 * rank :][:150], Y[50 * rank :][:150]),
+    "shards of small quantities": lambda rank: (1e-12 * X[rank::2], 1e-12 * X[rank::2, 0]),
     "shards": lambda rank: (X[rank::2], Y[rank::2]),
     "shards with equal labels": lambda rank: (X[rank::2], Y[:100]),
     "shards and common test rows": lambda rank: (
@@ -57,13 +60,10 @@ SHARDS = {
 }
 
 
-@pytest.mark.parametrize("name", [*SAME, *RELATED])
-def test_the_same_rows_are_taken(name, capsys):
-    of_ranks = [(SAME | RELATED)[name](rank) for rank in (0, 1, 0)]
+@pytest.mark.parametrize("name", SAME)
+def test_the_same_rows_are_taken(name):
+    of_ranks = [SAME[name](rank) for rank in (0, 1, 0)]
     hpcai.run_threads(3, lambda comm: require_no_shards(comm, of_ranks[comm.rank], "do this"))
-    assert capsys.readouterr().err.count("warning: rank 1 has rows that rank 0 lacks") == (
-        name in RELATED
-    )
 
 
 @pytest.mark.parametrize("name", SHARDS)

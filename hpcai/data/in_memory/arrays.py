@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping, Sequence
 from math import ceil, prod
 from typing import Any
@@ -559,17 +558,17 @@ def user_dataset(
 def as_samples(name: str, x: Any, encoding: dict[str, Any]) -> Array:
     """Return samples to be predicted as an array, with the columns in the order of training.
 
-    For a model of a table an array counts as standardized features, which are f32. Another dtype
-    suggests raw columns, and gives a warning.
+    For a model of a table an array must be its features, which are f32, or i64 if they are hashed.
 
     Args:
         encoding: of the training data.
+    Raises: DataError.
     """
-    if encoding.get("columns") and getattr(x, "dtype", None) != np.float32:
-        warnings.warn(
-            f"{name}: x is taken for standardized features; give the table's own columns as a "
-            "DataFrame",
-            stacklevel=5,
+    dtype = "int64" if "hash_bits" in encoding else "float32"
+    if encoding.get("columns") and not str(getattr(x, "dtype", "")).endswith(dtype):
+        raise DataError(
+            f"{name}: expected the table's columns by name, got numbers without names; give a "
+            f"DataFrame or a dict of columns, or the features of hpcai.data.sources.load as {dtype}"
         )
     return as_array(name, "x", x, DataSpec.parse(encoding).inputs, encoding.get("impute"))
 

@@ -1,17 +1,16 @@
 """Compares the rows that the ranks give to `predictions`, and to `fit`, which reads only rank 0's.
 
-Ranks that shuffle or split the same rows without a seed lose nothing by that. Ranks that each have
-a shard would lose most rows.
+Ranks that pass the same rows, shuffled or split without a seed, lose nothing by that. Any row that
+rank 0 lacks would be lost.
 """
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
 from hpcai.comm import votes
-from hpcai.common import log
 from hpcai.common.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.data.fingerprint import row_hashes
@@ -21,31 +20,6 @@ from hpcai.ops import foreign
 
 _PROBED = 64
 """Ranks compare about this many rows of their arrays, and this many values of each row."""
-
-MIN_SHARED = 1 / 3
-"""A rank's rows are not a shard if rank 0 has this fraction of them.
-
-Two random halves of the same rows share half.
-"""
-
-
-class RowHashes(NamedTuple):
-    """Hashes of a rank's rows, in their order.
-
-    Attributes:
-        train: of the training rows with their targets.
-        held_out: the same for the test and validation rows.
-        targets: of all targets alone.
-    """
-
-    train: Array
-    held_out: Array
-    targets: Array
-
-    @property
-    def all(self) -> Array:
-        """The hashes of all rows, sorted."""
-        return np.sort(np.concatenate([self.train, self.held_out]))
 
 
 def require_same(comm: Any, data: Any, advice: str) -> None:
@@ -131,7 +105,9 @@ def _probes_match(first: list[tuple[int, Array]], second: list[tuple[int, Array]
             return False
         if left.dtype.kind == "f":
             tolerance = np.sqrt(np.finfo(left.dtype).eps)
-            is_equal = np.allclose(left, right, rtol=tolerance, atol=tolerance, equal_nan=True)
+            # An absolute tolerance would make all small quantities equal, such as lengths in m.
+            size = np.abs(left[np.isfinite(left)]).max(initial=0)
+            is_equal = np.allclose(left, right, tolerance, tolerance * min(size, 1), equal_nan=True)
         else:
             is_equal = (left == right).all()
         if not is_equal:
@@ -142,8 +118,7 @@ def _probes_match(first: list[tuple[int, Array]], second: list[tuple[int, Array]
 def require_no_shards(comm: Any, data: Any, advice: str) -> None:
     """Raise DataError on all ranks if a rank has other rows than rank 0. Collective.
 
-    Only warn if it seems to have drawn them from the same rows. The arguments are as for
-    `require_same`.
+    Their order and their split may differ. The arguments are as for `require_same`.
 
     Cost: a hash of each row, only if the ranks' arrays differ.
     """
@@ -152,33 +127,12 @@ def require_no_shards(comm: Any, data: Any, advice: str) -> None:
         return
     local = comm.on_all(lambda: _hashes(data) if differs or comm.rank == 0 else None, slow=True)
     root = comm.broadcast_object(local)
-    is_same = not differs or (
-        local is not None and root is not None and np.array_equal(local.all, root.all)
-    )
-    is_related = is_same or _has_same_origin(local, root)
-    if unrelated := _first_rank_where(comm, not is_related):
-        raise DataError(f"{unrelated} has other arrays than rank 0; {advice}")
-    other = _first_rank_where(comm, not is_same)
-    if other and comm.rank == 0:
-        log.warn(
-            f"{other} has rows that rank 0 lacks, as after a split without a seed, and only rank "
-            f"0's are used; {advice}"
+    is_same = not differs or (local is not None and np.array_equal(local, root))
+    if other := _first_rank_where(comm, not is_same):
+        raise DataError(
+            f"{other} has other arrays than rank 0; {advice}; if you split them at random, give "
+            "every rank the same seed"
         )
-
-
-def _has_same_origin(local: RowHashes | None, root: RowHashes | None) -> bool:
-    """Return whether two ranks seem to have split the same rows differently.
-
-    Each may then have dropped a part, or scaled its rows by its own statistics.
-    """
-    if local is None or root is None:
-        return False
-    if len(local.train) and np.isin(local.train, root.all).mean() >= MIN_SHARED:
-        return True
-    if np.array_equal(local.held_out, root.held_out) or np.array_equal(local.targets, root.targets):
-        return False
-    # The same targets in another order
-    return np.array_equal(np.sort(local.targets), np.sort(root.targets))
 
 
 def _pairs(data: Any) -> list[tuple[Any, Any]]:
@@ -203,17 +157,14 @@ def _pairs(data: Any) -> list[tuple[Any, Any]]:
     return [(x, y) for x, y in zip(data[::2], data[1::2], strict=True) if x is not None]
 
 
-def _hashes(data: Any) -> RowHashes | None:
-    """Return the hashes of a rank's data; None if these are not pairs of rows and targets."""
-    rows = []
-    targets = []
+def _hashes(data: Any) -> Array | None:
+    """Return the sorted hashes of all rows; None if the data are not pairs of rows and targets."""
     try:
-        for x, y in _pairs(data):
-            x_hashes = row_hashes(x)
-            y_hashes = np.zeros_like(x_hashes) if y is None else row_hashes(y)
-            targets.append(y_hashes)
-            rows.append(x_hashes + np.uint64(3) * y_hashes)  # the factor tells (x, y) from (y, x)
-        held_out = np.concatenate([rows[0][:0], *rows[1:]])  # the empty array sets the dtype
-        return RowHashes(rows[0], held_out, np.concatenate(targets))
+        # The factor tells (x, y) from (y, x).
+        hashes = [
+            row_hashes(x) if y is None else row_hashes(x) + np.uint64(3) * row_hashes(y)
+            for x, y in _pairs(data)
+        ]
+        return np.sort(np.concatenate(hashes))
     except (TypeError, ValueError, IndexError):
         return None

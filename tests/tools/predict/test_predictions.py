@@ -450,7 +450,7 @@ def test_a_model_of_a_table_reads_frames_as_it_reads_files(tmp_path, model):
     if model == "mlp":
         for call in run.predict, partial(hpcai.predictions, path):
             call(np.zeros((3, 5), np.float32))
-            with pytest.warns(UserWarning, match="x is taken for standardized features"):
+            with pytest.raises(DataError, match="expected the table's columns by name"):
                 call(np.zeros((3, 5)))
 
 
