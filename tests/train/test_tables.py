@@ -181,7 +181,7 @@ def test_every_last_row_that_can_be_predicted_is(homes):
         assert predict("t.csv").rows == ROWS + 1
 
 
-def test_fine_tuning_keeps_the_scales_and_the_marks_of_the_checkpoint(homes, capsys):
+def test_fine_tuning_keeps_the_scales_and_the_marks_of_the_checkpoint(homes):
     homes["area"] = homes["area"].fillna(-200)
     first = fit((homes, "price"), **READING, missing_values=[-200], group_column="id")
     tuned = fit(
@@ -192,7 +192,7 @@ def test_fine_tuning_keeps_the_scales_and_the_marks_of_the_checkpoint(homes, cap
         lr=1e-12,
     )
     np.testing.assert_allclose(tuned.predict(homes), first.predict(homes), rtol=1e-6)
-    assert "the checkpoint's run had --group-column id" in capsys.readouterr().err
+    assert tuned.data.encoding["split"] == first.data.encoding["split"]
 
 
 def test_an_exported_model_knows_the_numbers_that_are_missing(homes):

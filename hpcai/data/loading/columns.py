@@ -74,6 +74,7 @@ class FileColumn(NamedTuple):
         classes: the names of labels.
         arrow_type: of objects, if all files state the same.
         has_large_integers: whether a scan has seen integers that floats would round.
+        has_zone: whether the cells are timestamps with a time zone.
     """
 
     name: str
@@ -83,6 +84,7 @@ class FileColumn(NamedTuple):
     classes: tuple[str, ...] = ()
     arrow_type: Any = None
     has_large_integers: bool = False
+    has_zone: bool = False
 
     @property
     def width(self) -> int:
@@ -164,9 +166,9 @@ def from_arrow_type(name: str, arrow_type: pa.DataType) -> FileColumn:
     temporal = (types.is_timestamp, types.is_date, types.is_duration)
     if any(check(arrow_type) for check in numeric + temporal):
         dtype = pa.array([], arrow_type).to_numpy(zero_copy_only=False).dtype
-        return FileColumn(name, "numbers", dtype)
+        return FileColumn(name, "numbers", dtype, has_zone=bool(getattr(arrow_type, "tz", None)))
     if is_list(arrow_type):
-        inner = from_arrow_type(name, arrow_type.value_type)
+        inner = from_arrow_type(name, arrow_type.value_type)._replace(has_zone=False)
         if inner.kind == "numbers" and types.is_fixed_size_list(arrow_type):
             return inner._replace(shape=(arrow_type.list_size, *inner.shape))
         if inner.kind == "numbers" and not inner.shape:
@@ -197,16 +199,14 @@ def is_list(arrow_type: pa.DataType) -> bool:
 
 
 def times_as_in_tables(values: Any) -> Any:
-    """Return Arrow's timestamps with a zone in their local time, and its times of day as texts.
+    """Return Arrow's timestamps with a zone, and its times of day, as texts.
 
-    Other values stay as they are.
+    numpy has a type for neither. Other values stay as they are.
     """
     arrow_type = getattr(values, "type", None)
-    if arrow_type is None:
-        return values
-    if pa.types.is_timestamp(arrow_type) and arrow_type.tz:
-        return pa.compute.local_timestamp(values)
-    return values.cast(pa.string()) if pa.types.is_time(arrow_type) else values
+    if arrow_type is not None and (pa.types.is_time(arrow_type) or getattr(arrow_type, "tz", None)):
+        return values.cast(pa.string())
+    return values
 
 
 def as_nullable(column: FileColumn) -> FileColumn:

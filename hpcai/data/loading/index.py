@@ -659,6 +659,8 @@ def _merge_columns(
     merged: dict[str, tuple[FileColumn, str]] = {}
     for columns, path in reversed(variants.items()):
         for column in columns:
+            if column.has_zone and reader.options.as_table:  # see `times_as_in_tables`
+                column = FileColumn(column.name, "text")
             known, first_path = merged.setdefault(column.name, (column, path))
             both = columnar.common_column(known, column) or reader.common(known, column)
             if both is None and reader.options.wants(column.name):

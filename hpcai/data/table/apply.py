@@ -30,12 +30,13 @@ from hpcai.data.table import cells, columns, featurize, formats, guess, parts, s
 from hpcai.data.table.cells import Cells, CodedTexts, Notation, quote_cell
 from hpcai.data.table.csv_text import codec_name
 from hpcai.data.table.formats import OpenTable, TableReading
-from hpcai.data.table.guess import DecimalMark, Guess
+from hpcai.data.table.guess import SEMICOLONS, DecimalMark, Guess
 from hpcai.data.table.layout import CHECKED_TOTAL, COMMENT, RowBlock, reads_verbatim
 from hpcai.data.table.names import (
     find_columns,
     has_class_names,
     header_scorer,
+    holds_dates,
     list_columns,
     match_names,
     normalize_name,
@@ -127,13 +128,15 @@ class RowEncoder:
         Raises: DataError.
         """
         name = source_name(column)
-        is_date = _holds_dates(column)
+        is_date = holds_dates(column)
         notation = self.notations.get(name) or Notation.of(column, self.missing)
         parse = cells.dates if is_date else cells.numbers
         values, invalid = parse(column_cells, notation)
         if invalid.any():
             row = int(invalid.argmax())
-            if is_date:
+            if is_date and not parse(column_cells, notation._replace(zone="")).invalid[row]:
+                expected = f"{cells.describe_zone(notation.zone)}, as in training"
+            elif is_date:
                 expected = "a date that shows the order of day and month, such as 2024-12-31"
             elif notation.unit:
                 expected = f"a number in {notation.unit}, as in training"
@@ -431,7 +434,7 @@ class Table:
             name: Notation.of(column, self.encoding.get("missing", ()))
             for name, column in read.items()
         }
-        dates = [name for name, column in read.items() if _holds_dates(column)]
+        dates = [name for name, column in read.items() if holds_dates(column)]
         numeric = {
             name: head[name]
             for name, column in read.items()
@@ -439,9 +442,14 @@ class Table:
             and column["kind"] in ("number", "classes")
             and not has_class_names(column)
         }
-        marks = guess.decimal_marks(
-            numeric, self.table.delimiter, {name: trained[name] for name in numeric}
-        )
+        # Only a training table with semicolons has said what 516.723 means among semicolons.
+        are_semicolons_new = self.table.delimiter == ";" and SEMICOLONS not in self.encoding
+        known = {
+            name: trained[name]
+            for name in numeric
+            if trained[name].decimal == "," or not are_semicolons_new or self.subset != "all"
+        }
+        marks = guess.decimal_marks(numeric, self.table.delimiter, known)
         if decimal:
             marks = dict.fromkeys(marks, DecimalMark(decimal))
         notations = {
@@ -569,10 +577,6 @@ class Table:
             for name in self.kept
         }
         return Chunk(block.rows, take, unseen, numbers, kept, block.notes)
-
-
-def _holds_dates(column: Encoding) -> bool:
-    return "date" in column or column["kind"] == "date"
 
 
 def with_one_hot(numbers: Array, features: Sequence[Array], width: int, dtype: Any) -> Array:

@@ -86,12 +86,20 @@ _TIME = (
     r"^(?:(?:Mon|Tue|Wed|Thu|Fri|Sat|Sun)[a-z]*,? )?(?P<date>.*?)"
     r"(?:(?:T|,? +)(?P<hour>[01]?\d|2[0-4]):(?P<minute>[0-5]\d)"
     r"(?::(?P<second>[0-6]\d)(?:[.,]\d+)?)?"
-    r" ?(?P<half>[AaPp][Mm])? ?(?:Z|UTC|[A-Z]{1,3}T|[-+]\d\d(?::?\d\d)?)?)?$"
+    r" ?(?P<half>[AaPp][Mm])? ?(?P<zone>Z|UTC|[A-Z]{1,3}T|[-+]\d\d(?::?\d\d)?)?)?$"
 )
-"""Splits the time of day from a date.
+"""Splits the time of day and its zone from a date. Fractions of a second are dropped."""
 
-The time counts as it is written: its zone and fractions of a second are dropped.
-"""
+_ZONE_HOURS = {"Z": 0, "UTC": 0, "UT": 0, "GMT": 0, "WET": 0, "WEST": 1, "CET": 1, "CEST": 2}
+_ZONE_HOURS |= {"EET": 2, "EEST": 3, "JST": 9, "KST": 9}
+_ZONE_HOURS |= {"EST": -5, "EDT": -4, "MST": -7, "MDT": -6, "PST": -8, "PDT": -7}
+"""The offsets from UTC. Names such as CST, IST and BST are absent, since several zones use them."""
+
+UTC = "UTC"
+NO_ZONE = "none"
+ANY_ZONE = "any"
+AS_WRITTEN = "as written"
+"""Values of Notation.zone."""
 
 _UNAMBIGUOUS_DATES = [
     (r"^\d{4}[-/.]\d\d?[-/.]\d\d?$", "%Y %m %d"),
@@ -131,6 +139,10 @@ class Notation(NamedTuple):
         order: "dmy" or "mdy" for dates such as 01/02/2024; with "" such dates are invalid.
         missing: further spellings of a missing value.
         grouped: whether some numbers have a separator of thousands.
+        zone: the clock on which times count; a time that cannot be converted to it is invalid. It
+            is UTC for times with a known offset, NO_ZONE, or a name such as IST. ANY_ZONE takes all
+            times, and so does "" until the cells have decided. AS_WRITTEN, which an encoding says
+            by having no zone, also ignores their offsets.
     """
 
     decimal: str = "."
@@ -138,6 +150,7 @@ class Notation(NamedTuple):
     order: str = ""
     missing: tuple[str, ...] = ()
     grouped: bool = False
+    zone: str = ""
 
     @property
     def fields(self) -> dict[str, Any]:
@@ -147,6 +160,7 @@ class Notation(NamedTuple):
             "unit": self.unit,
             "order": self.order,
             "grouped": self.grouped,
+            "zone": "" if self.zone == AS_WRITTEN else self.zone,
         }
         return {key: value for key, value in fields.items() if value}
 
@@ -159,6 +173,7 @@ class Notation(NamedTuple):
             order=column.get("order", ""),
             missing=tuple(missing),
             grouped="grouped" in column,
+            zone=column.get("zone", AS_WRITTEN),
         )
 
 
@@ -253,6 +268,11 @@ def equals(cells: Cells, text: str) -> Array:
     if not is_text(cells):
         return np.zeros(len(cells), bool)
     return _to_mask(pc.equal(as_strings(cells), text))
+
+
+def is_among(cells: Cells, words: Sequence[str]) -> Array:
+    """Return, for each cell, whether it is one of these words, apart from spaces around it."""
+    return _to_mask(pc.is_in(_trimmed(cells), pa.array(words, pa.string())))
 
 
 def has_comma(texts: Cells) -> bool:
@@ -379,22 +399,33 @@ def _decorated_numbers(texts: Cells, decimal: str) -> tuple[Cells, Cells]:
 
 
 def dates(cells: Cells, notation: Notation) -> ParsedCells:
-    """Return the cells as integer seconds since 1970 in their local time.
+    """Return the cells as integer seconds since 1970, on the clock of `notation.zone`.
 
     >>> cells = pa.array(["1970-01-02", "3/1/1970 12:00 PM", "Jan 4, 1970", "30/2/1970"])
     >>> (dates(cells, Notation(order="dmy")).values / DAY_S).tolist()
     [1.0, 2.5, 3.0, nan]
     """
+    (values, invalid), zones = dates_and_zones(cells, notation)
+    if notation.zone in ("", ANY_ZONE, AS_WRITTEN):
+        return ParsedCells(values, invalid)
+    fits = np.isin(zones.values, [notation.zone, ANY_ZONE])[zones.codes]
+    return ParsedCells(np.where(fits, values, np.nan), invalid | ~(fits | np.isnan(values)))
+
+
+def dates_and_zones(cells: Cells, notation: Notation) -> tuple[ParsedCells, CodedTexts]:
+    """Return the cells as seconds on any clock, and each cell's clock (see Notation.zone)."""
     if is_time(cells):
-        if getattr(cells.type, "tz", None):
+        zone = UTC if getattr(cells.type, "tz", None) else NO_ZONE
+        if zone == UTC and notation.zone == AS_WRITTEN:
             cells = pc.local_timestamp(cells)
         times = cells.to_numpy(zero_copy_only=False)
         seconds = times.astype("datetime64[s]").astype(np.int64)
-        return ParsedCells(np.where(np.isnat(times), np.nan, seconds), np.zeros(len(cells), bool))
+        parsed = ParsedCells(np.where(np.isnat(times), np.nan, seconds), np.zeros(len(cells), bool))
+        return parsed, CodedTexts(np.zeros(len(cells), np.int32), [zone])
     coded = _trimmed(cells).dictionary_encode()
     texts = coded.dictionary
     codes = coded.indices.to_numpy()
-    date, hour, minute, second, am_pm = pc.extract_regex(texts, _TIME).flatten()
+    date, hour, minute, second, am_pm, suffix = pc.extract_regex(texts, _TIME).flatten()
     hours, minutes, seconds = (
         np.nan_to_num(numbers(part, Notation()).values) for part in (hour, minute, second)
     )
@@ -402,13 +433,43 @@ def dates(cells: Cells, notation: Notation) -> ParsedCells:
     days = as_strings(date).dictionary_encode()
     midnights = _midnights(days.dictionary, notation.order)[days.indices.to_numpy()]
     values = midnights + 3600 * hours + 60 * minutes + seconds
-    # pandas writes dates to JSON as milliseconds since 1970.
+    suffixes = as_strings(suffix).dictionary_encode()
+    zones = [_parse_zone(text) for text in suffixes.dictionary.to_pylist()]
+    zone_codes = suffixes.indices.to_numpy()
+    if notation.zone != AS_WRITTEN:
+        values -= np.array([offset for _, offset in zones])[zone_codes]
+    # pandas writes dates to JSON as milliseconds since 1970, with or without a zone.
     is_epoch_ms = matches(texts, r"^-?\d{11,13}$|^0$")
     if is_epoch_ms.any():
         values = np.where(is_epoch_ms, np.floor(numbers(texts, Notation()).values / 1000), values)
+        zone_codes = np.where(is_epoch_ms, len(zones), zone_codes)
     missing = _to_mask(_is_missing(texts, notation.missing))
     invalid = np.isnan(values) & ~missing
-    return ParsedCells(np.where(missing, np.nan, values)[codes], invalid[codes])
+    parsed = ParsedCells(np.where(missing, np.nan, values)[codes], invalid[codes])
+    return parsed, CodedTexts(zone_codes[codes], [*(clock for clock, _ in zones), ANY_ZONE])
+
+
+def _parse_zone(suffix: str) -> tuple[str, int]:
+    """Return the clock of a time with this suffix, and the seconds by which the time is ahead.
+
+    >>> [_parse_zone(suffix) for suffix in ("-00:30", "CET", "IST", "")]
+    [('UTC', -1800), ('UTC', 3600), ('IST', 0), ('none', 0)]
+    """
+    if suffix in _ZONE_HOURS:
+        return UTC, 3600 * _ZONE_HOURS[suffix]
+    if not suffix.startswith(("+", "-")):
+        return suffix or NO_ZONE, 0
+    hours = int(suffix[1:3])
+    minutes = int(suffix[3:].lstrip(":") or 0)
+    seconds = 3600 * hours + 60 * minutes
+    return UTC, -seconds if suffix.startswith("-") else seconds
+
+
+def describe_zone(zone: str) -> str:
+    """Return the times that are valid on a clock, for a message."""
+    if zone == UTC:
+        return "a time with an offset from UTC, such as Z or +09:00"
+    return "a time without a zone" if zone == NO_ZONE else f"a time in {zone}"
 
 
 def _midnights(texts: Cells, order: str) -> Array:
@@ -607,13 +668,17 @@ def from_objects(objects: Sequence[Any]) -> Cells:
         if cell is not None and not (isinstance(cell, float) and cell != cell)
     }
     is_uniform = len(kinds) <= 1 and not kinds & {datetime.time, datetime.timedelta}
+    if is_uniform and any(issubclass(kind, datetime.datetime) for kind in kinds):
+        # Arrow would take times without a zone for UTC, or drop the zones of the others.
+        times = (cell for cell in objects if type(cell) in kinds)
+        is_uniform = len({time.tzinfo is None for time in times}) == 1
     if is_uniform or kinds == {int, float}:
         with suppress(pa.ArrowException, OverflowError, UnicodeError):
             return pa.array(objects, from_pandas=True)
     strings = (
         "" if cell is None or str(cell) in ("nan", "NaT", "<NA>") else str(cell) for cell in objects
     )
-    encoded = [string.encode("utf-8", "replace") for string in strings]
+    encoded = [string.encode("utf-8", "backslashreplace") for string in strings]
     return pa.array(encoded, pa.binary()).cast(pa.string())
 
 

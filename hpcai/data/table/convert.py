@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -53,6 +52,7 @@ def column_guesser(table: OpenTable, roles: ColumnRoles, options: DataOptions) -
     """
     head = dict[str, Cells]()
     trained = {name: Notation.of(column, ()) for name, column in roles.saved_columns.items()}
+    zones = roles.saved_zones
 
     def guess_column(name: str, column: Cells, mark: DecimalMark) -> Guess:
         """Guess how to read one column, by its role and by any kind that is prescribed for it."""
@@ -64,7 +64,7 @@ def column_guesser(table: OpenTable, roles: ColumnRoles, options: DataOptions) -
             return guess.guess_feature(name, column, mark, options, role_kind)
         if kind == "ignore":  # it is read only as the time column
             kind = ""
-        return guess.guess_feature(name, column, mark, options, kind, reason)
+        return guess.guess_feature(name, column, mark, options, kind, reason, zones.get(name, ""))
 
     def guess_kinds(by_name: Mapping[str, Cells]) -> dict[str, Guess]:
         """Return the guess for each of these columns, and keep their cells for later calls."""
@@ -128,7 +128,7 @@ def convert_columns(
     keys = _split_keys(roles, guesses, values, coded, problems)
     weights = _weights(roles, guesses, values, problems)
     _leave_out_indices(guesses, values, roles, has_categories=bool(coded))
-    problems = _with_joined_headers(table, problems) + _missing_cells(values, by_label, options)
+    problems += _missing_cells(values, by_label, options)
     numeric = values | {
         name: label.numbers
         for name, label in by_label.items()
@@ -180,22 +180,6 @@ def _spelling_warning(values: list[str], key: Callable[[str], str]) -> str:
     listed = ", ".join(" and ".join(map(cells.quote_cell, group[:4])) for group in lookalikes[:3])
     more = f", as in {counted(len(lookalikes) - 3, 'more case')}" if len(lookalikes) > 3 else ""
     return f"{listed} count as different values{more}; if they mean the same, spell them alike"
-
-
-def _with_joined_headers(table: OpenTable, problems: list[Problem]) -> list[Problem]:
-    """Reword the problems of a row that is a second header, in another order.
-
-    They would otherwise advise declaring the column names missing.
-    """
-    harmful_advice = {("--missing-values", name) for name in table.names}
-    hits_per_row = Counter(
-        problem.row for problem in problems if harmful_advice & {*(problem.options or ())}
-    )
-    text = "a row names the columns in another order; give all parts of the file one order"
-    return [
-        problem._replace(text=text, options=None) if hits_per_row[problem.row] > 1 else problem
-        for problem in problems
-    ]
 
 
 def _category_problems(name: str, coded: CodedTexts, options: DataOptions) -> list[Problem]:

@@ -14,7 +14,7 @@ import re
 import sys
 from collections.abc import Collection, Iterable, Iterator
 from functools import lru_cache, partial
-from itertools import chain, islice
+from itertools import chain, dropwhile, islice, takewhile
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
@@ -28,7 +28,7 @@ from hpcai.data.safe_files import opened
 from hpcai.data.table import layout
 from hpcai.data.table.cells import MISSING_TEXT, is_blank, is_missing, is_text, matches, quote_cell
 from hpcai.data.table.layout import COMMENT, TOP_ROWS, Header, PendingBlock, RowBlock
-from hpcai.data.table.names import header_scorer, list_columns
+from hpcai.data.table.names import header_scorer, is_other_header, list_columns, numbered
 from hpcai.errors import DataError
 
 BLOCK_BYTES = 1 << 20
@@ -67,6 +67,11 @@ _ATTRIBUTE = re.compile(
     r"""\s*@attribute\s+('(?:[^'\\]|\\.)*'|"[^"]*"|[^\s{]+)\s*(\{?)""", re.IGNORECASE
 )
 _BEFORE_NAMES = re.compile(r"^[#%/!\s]+((columns|fields|variables) ?[:=]\s*)?", re.IGNORECASE)
+_PLUMED_FIELDS = "#! FIELDS "
+_XVG_COMMAND = re.compile(r"@(TYPE xy|\s+(title|[xy]axis|s\d+|legend|with)\s)")
+_XVG_NAME = re.compile(
+    r'@\s*(?:([xy])axis\s+label|s(\d+)\s+legend|legend\s+string\s+(\d+))\s+"(.*)"'
+)
 # The surest first. A unit in brackets belongs to the name before it.
 _BETWEEN_NAMES = (r"\s*[,;|\t]\s*", r"\s\s+", r"\s++(?![\[(])")
 # A number, a date, or the stars of an overflow in Fortran.
@@ -95,6 +100,7 @@ class TextTable(NamedTuple):
         categorical: the columns that the file declares as categorical.
         has_comments: whether a row that begins with a comment mark is a comment even if it has a
             cell for each column.
+        is_xvg: whether it is Grace's format, in which & ends a set of rows.
     """
 
     path: Path
@@ -103,6 +109,7 @@ class TextTable(NamedTuple):
     lines: int
     categorical: tuple[str, ...] = ()
     has_comments: bool = False
+    is_xvg: bool = False
 
 
 def open_text(
@@ -126,6 +133,8 @@ def open_text(
     if next(statements, "").lower().lstrip().startswith("@relation"):
         return _open_arff(path, encoding, chain(lines, chain.from_iterable(later_lines)))
     _require_few_cells(path, lines, _DELIMITERS)
+    if simulated := _open_simulation(path, encoding, lines, has_header):
+        return simulated
 
     declared = ""
     skipped_lines = 0
@@ -245,8 +254,8 @@ def _choose_delimiter(
     scores: dict[str, _DelimiterScore] = {}
     parse_error = None
     for delimiter in candidates:
-        numbered = _split_rows(lines, Dialect(delimiter))
-        non_blank = ((number, row) for number, row in numbered if not layout.is_blank_row(row))
+        split = _split_rows(lines, Dialect(delimiter))
+        non_blank = ((number, row) for number, row in split if not layout.is_blank_row(row))
         try:
             rows[delimiter] = list(islice(non_blank, TOP_ROWS + comments))
         except csv.Error as error:
@@ -287,8 +296,7 @@ def _uncomment_header(
         for position, (number, row) in enumerate(rows[:start]):
             if expected and len(row) == width and row[0] not in COMMENT and score(row):
                 return  # it is a header as it stands
-            text = _BEFORE_NAMES.sub("", lines[number - 1]).replace('"', "")
-            names = tuple(re.split(separator, text.strip()))
+            names = _names_in_comment(lines[number - 1], separator)
             if len(names) == width and score(names):
                 positions[names] = position, number
         if positions:
@@ -302,6 +310,12 @@ def _uncomment_header(
             position, number = positions[best]
             rows[position] = number, [*best]
             return
+
+
+def _names_in_comment(line: str, separator: str) -> tuple[str, ...]:
+    """Return the words of a comment as column names. separator: one of _BETWEEN_NAMES."""
+    text = _BEFORE_NAMES.sub("", line).replace('"', "")
+    return tuple(re.split(separator, text.strip()))
 
 
 def _score_delimiter(delimiter: str, rows: list[list[str]], header_matches: int) -> _DelimiterScore:
@@ -355,6 +369,39 @@ def _open_arff(path: Path, encoding: str, lines: Iterable[str]) -> TextTable:
             dialect = Dialect(",", encoding, is_arff=True)
             return TextTable(path, dialect, Header(names, rows=0), line_number, tuple(nominal))
     raise DataError(f"{path} begins like an ARFF file, but has no line @data")
+
+
+def _open_simulation(
+    path: Path, encoding: str, lines: list[str], has_header: bool
+) -> TextTable | None:
+    """Read the header of a COLVAR file of PLUMED or an .xvg file of GROMACS; None for others."""
+    top = [*takewhile(lambda line: line.startswith(("#", "@")) or not line.strip(), lines)]
+    fields = [line.split()[2:] for line in top if line.startswith(_PLUMED_FIELDS)]
+    is_xvg = any(map(_XVG_COMMAND.match, top))
+    if fields:
+        names = fields[-1]  # a run may have been restarted before its first row
+    elif is_xvg and len(top) < len(lines):
+        names = _xvg_names(top, width=len(lines[len(top)].split()))
+    else:
+        return None
+    header = Header(names if has_header else [""] * len(names), rows=0)
+    dialect = Dialect(SPACES, encoding)
+    return TextTable(path, dialect, header, len(top), has_comments=True, is_xvg=is_xvg)
+
+
+def _xvg_names(commands: list[str], width: int) -> list[str]:
+    """Return the label of the x axis, and the legend of each series or else the label of y."""
+    labels = {}
+    for match in filter(None, map(_XVG_NAME.match, commands)):
+        axis, series, legend, text = match.groups()
+        labels[axis or int(series or legend) + 1] = text.strip()
+    labels[0] = labels.get("x", "")
+    if width == 2:
+        labels.setdefault(1, labels.get("y", ""))
+    # In types such as xydy a series has several columns, so only the first legend is in its place.
+    has_error_bars = any(re.match(r"@\s*TYPE\s+xy\w", line, re.IGNORECASE) for line in commands)
+    named = 2 if has_error_bars else width
+    return [(i < named and labels.get(i)) or numbered(i) for i in range(width)]
 
 
 def read_blocks(table: TextTable) -> Iterator[PendingBlock]:
@@ -513,14 +560,53 @@ def count_lines(text: bytes) -> int:
 
 def _read_block(table: TextTable, text: _TextBlock, numeric: tuple[int, ...]) -> RowBlock:
     """Return the result of `_parse_block` without the rows that are commented out."""
+    if table.is_xvg:
+        text = _only_set(table, text)
     block = _parse_block(table, text, numeric)
     if table.has_comments and is_text(starts := block.columns[0]):
         is_excel_error = matches(starts, r"^\s*#(N/?[ADV]|[A-Z]\S+[!?])\s*$")
         is_data = is_excel_error | ~matches(starts, r"^\s*([#%!]|//)")
         if not is_data.all():
             notes = (*block.notes, _COMMENTS_NOTE)
-            return block.select(np.flatnonzero(is_data))._replace(notes=notes)
+            block = block.select(np.flatnonzero(is_data))._replace(notes=notes)
+    if _COMMENTS_NOTE in block.notes:
+        _require_same_names(table, text)
     return block
+
+
+def _only_set(table: TextTable, block: _TextBlock) -> _TextBlock:
+    """Return a block of an .xvg file without the final &. Raises: DataError for a second set."""
+    text = block.text.rstrip(b"& \r\n") if block.is_last else block.text
+    if found := re.search(b"^[&@]", text, re.MULTILINE):
+        line = block.lines_before + count_lines(text[: found.start()]) + 1
+        raise DataError(
+            f"{table.path} line {line}: expected one set of rows, got the start of another, which "
+            "may be of another quantity; give each set a file of its own"
+        )
+    return block._replace(text=text)
+
+
+def _require_same_names(table: TextTable, block: _TextBlock) -> None:
+    """Raise DataError if a comment among the rows gives the columns other names."""
+    names = table.header.names
+    bare_names = [_BEFORE_NAMES.sub("", f"#{name}") for name in names]
+    lines: Iterable[tuple[int, str]]
+    lines = enumerate(map(str.strip, _split_lines(table.path, block)), block.lines_before + 1)
+    if block.lines_before == table.lines:  # the header was chosen among the comments at the top
+        lines = dropwhile(lambda pair: not pair[1] or pair[1].startswith(COMMENT), lines)
+    for number, line in lines:
+        if not line.startswith(COMMENT):
+            continue
+        place = f"{table.path} line {number}"
+        if line.startswith(_PLUMED_FIELDS):
+            fields = line.split()[2:]
+            if any(names) and fields != names:
+                raise layout.second_header_error(place, fields, names)
+            continue
+        for separator in _BETWEEN_NAMES:
+            words = _names_in_comment(line, separator)
+            if is_other_header(words, bare_names):
+                raise layout.second_header_error(place, words, names)
 
 
 def _parse_block(table: TextTable, block: _TextBlock, numeric: tuple[int, ...]) -> RowBlock:
@@ -669,6 +755,7 @@ def _parse_irregular_rows(table: TextTable, block: _TextBlock) -> tuple[Numbered
         ) from None
 
     if footer:
+        _require_same_names(table, block)  # a second header may explain the other width
         number, row = footer[0]
         is_short_tail = block.is_last and len(footer) <= _MAX_FOOTER_ROWS
         _, last_row = footer[-1]

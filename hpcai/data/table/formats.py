@@ -40,7 +40,7 @@ _STREAM_START = b"\xff" * 4
 _STREAM_END = _STREAM_START + bytes(4)
 """The first and last bytes in Arrow's stream format."""
 
-_BY_PANDAS = {".dta": "read_stata", ".sas7bdat": "read_sas", ".xpt": "read_sas"}
+_BY_PANDAS = (".dta", ".sas7bdat", ".xpt")
 
 
 class TableReading(NamedTuple):
@@ -136,6 +136,7 @@ class OpenTable(NamedTuple):
         keeps_empty = self.rows == "empty"
         if len(block.columns) > 1:
             block = layout.without_empty_rows(block, self.header.names, keeps_empty)
+            layout.require_one_header(self.name, block, self.header.names)
         if pending.is_last:
             block = layout.without_footer(block, is_first, keeps_empty, self.totals_by_name)
         return block
@@ -179,7 +180,7 @@ def _open_file(path: Path, reading: TableReading) -> OpenTable:
         return _open_arrow_file(path, is_parquet=first_bytes.startswith(b"PAR1"))
     for suffix in path.suffixes[-2:]:
         if suffix.lower() in _BY_PANDAS:
-            return _open_with_pandas(path, suffix.lower())
+            return _open_with_pandas(path, suffix.lower(), csv_text.codec_name(reading.encoding))
     if kind not in ("", "UTF-16", "UTF-32"):
         raise DataError(
             f"{path} is not a table but {kind}; expected CSV, Excel, Parquet, Feather, JSON, "
@@ -444,17 +445,28 @@ def _open_arrow_file(path: Path, is_parquet: bool) -> OpenTable:
     )
 
 
-def _open_with_pandas(path: Path, suffix: str) -> OpenTable:
+def _open_with_pandas(path: Path, suffix: str, encoding: str) -> OpenTable:
     """Read a Stata or SAS file into memory with pandas. Raises: DataError."""
     _require("pandas", path)
     import pandas
 
-    options = {}
-    if suffix != ".dta":
-        options = {"format": "xport" if suffix == ".xpt" else "sas7bdat", "encoding": "latin-1"}
+    content = io.BytesIO(safe_files.read_bytes(path))
     with safe_files.reporting_damage(path):
-        frame = getattr(pandas, _BY_PANDAS[suffix])(
-            io.BytesIO(safe_files.read_bytes(path)), **options
+        if suffix == ".dta":
+            return open_frame(str(path), pandas.read_stata(content), TableReading())
+        kind = "xport" if suffix == ".xpt" else "sas7bdat"
+        reader = pandas.read_sas(
+            content, format=kind, encoding=encoding or "latin-1", iterator=True
+        )
+        frame = reader.read()
+    # Latin-1 decodes any bytes, so it is right only for ASCII, or if the file declares it.
+    declared = getattr(reader, "inferred_encoding", "not stated")
+    texts = frame.select_dtypes(exclude=["number", "datetime"]).to_numpy().flat
+    is_known = encoding or declared in ("latin1", "cp1252")
+    if not is_known and not all(str(text).isascii() for text in texts):
+        raise DataError(
+            f"{path}: expected ASCII, got other text, whose encoding is {declared}; name it, as in "
+            "--encoding utf-8 or --encoding latin-1"
         )
     return open_frame(str(path), frame, TableReading())
 

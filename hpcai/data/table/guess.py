@@ -73,19 +73,20 @@ class Guess(NamedTuple):
 
 IMPUTE = ("--impute", "mean")
 
+SEMICOLONS = "semicolons"
+"""The field of an encoding whose table had semicolons, and numbers with a decimal point."""
+
 
 class DecimalMark(NamedTuple):
     """A column's decimal mark.
 
     Attributes:
         mark: "." or ",".
-        ambiguous_cell: a cell such as 1.234, if its value depends on a mark that no cell proves.
-        needs_option: whether the user must confirm the mark with --decimal.
+        ambiguous_cell: a cell such as 1.234, if the user must confirm the mark with --decimal.
     """
 
     mark: str = "."
     ambiguous_cell: str = ""
-    needs_option: bool = False
 
 
 class _MarkEvidence(NamedTuple):
@@ -107,7 +108,8 @@ def decimal_marks(
 ) -> dict[str, DecimalMark]:
     """Return the decimal mark of each column.
 
-    A column's own cells decide, else the other columns, else the delimiter.
+    A column's own cells decide, else the other columns, else training. Otherwise the mark is a
+    point, unless semicolons or the column's cells put that in doubt.
 
     Args:
         trained: the notations of these columns in training.
@@ -133,16 +135,26 @@ def decimal_marks(
             marks[name] = DecimalMark(trained.get(name, Notation()).decimal)
         elif name in trained:
             is_certain = _is_as_trained(cell, has_small_integers, delimiter, trained[name])
-            marks[name] = DecimalMark(trained[name].decimal, cell, needs_option=not is_certain)
+            marks[name] = DecimalMark(trained[name].decimal, "" if is_certain else cell)
         elif delimiter == ";":
             # 364 beside 68.525 suggests thousands, unless the table also has 65556
             is_grouped = has_small_integers and not has_ungrouped
             cell_mark = "," if "," in cell else "."
             decimal = _other_mark(cell_mark) if is_grouped else cell_mark
-            marks[name] = DecimalMark(decimal, cell, needs_option=has_small_integers)
-        elif delimiter != "," and has_small_integers == ("." in cell):
+            marks[name] = DecimalMark(decimal, cell)
+        elif _may_have_decimal_comma(cell, has_small_integers, delimiter):
             marks[name] = DecimalMark(".", cell)
     return marks
+
+
+def _may_have_decimal_comma(cell: str, has_small_integers: bool, delimiter: str) -> bool:
+    """Return whether a column with a cell such as 1,234 or 1.234 is as likely to be European.
+
+    A format with three decimals writes no 364, and one with separators of thousands does.
+    """
+    if "." in cell:
+        return has_small_integers and delimiter != ","
+    return not has_small_integers and not re.search("[$£]", cell)
 
 
 def _other_mark(mark: str) -> str:
@@ -184,7 +196,7 @@ def _mark_evidence(column: Cells) -> _MarkEvidence:
 
 def decimal_problem(name: str, mark: DecimalMark) -> Problem | None:
     """Return the problem of a column whose decimal mark the user must give."""
-    if not mark.needs_option:
+    if not mark.ambiguous_cell:
         return None
     cell = cells.from_objects([mark.ambiguous_cell])
     point, comma = (parsed.values[0] for parsed in cells.with_each_mark(cell))
@@ -242,23 +254,8 @@ def as_number(
         if len(rows):
             example = f"{cells.cell_at(column, int(rows[0]))!r} is {read.values[rows[0]]:.12g}"
             reason = f"{reason}; {example}" if reason else example
-    cell = mark.ambiguous_cell
-    warning = ""
-    if cell and not mark.needs_option:
-        reading = (
-            "decimals; if that mark separates thousands"
-            if mark.mark in cell
-            else "thousands; if that mark begins decimals"
-        )
-        warning = f"{cell!r} is read with {reading}, give --decimal {_other_mark(mark.mark)}"
-    return Guess(
-        "number",
-        reason,
-        read.notation,
-        is_settled=not cell,
-        problem=decimal_problem(name, mark),
-        warning=warning,
-    )
+    problem = decimal_problem(name, mark)
+    return Guess("number", reason, read.notation, is_settled=not problem, problem=problem)
 
 
 def _invalid_cells_problem(name: str, column: Cells, invalid: Array, expected: str) -> Problem:
@@ -290,7 +287,8 @@ def as_date(
 ) -> Guess | None:
     """Return the guess for a column of dates.
 
-    The cells decide the order of day and month; else `notation.order` does.
+    The cells decide the order of day and month; else `notation.order` does. They also decide the
+    zone, unless `notation` has one.
 
     Args:
         required: whether the column must be dates. If not, return None when a tenth or more of its
@@ -299,9 +297,9 @@ def as_date(
     may_be_text = not required and cells.is_text(column)
     if may_be_text and (not cells.matches(column, _DATE_LIKE).any() or _are_seasons(column)):
         return None
-    by_order = {
-        order: cells.dates(column, notation._replace(order=order)) for order in ("", "dmy", "mdy")
-    }
+    by_order = {}
+    for order in ("", "dmy", "mdy"):
+        by_order[order], zones = cells.dates_and_zones(column, notation._replace(order=order))
     failures = {order: np.count_nonzero(parsed.invalid) for order, parsed in by_order.items()}
     best = min(by_order, key=lambda order: (failures[order], order != notation.order))
     values, invalid = by_order[best]
@@ -318,12 +316,33 @@ def as_date(
         problem = _date_order_problem(name, column, by_order, int(ambiguous_rows[0]))
         return guess._replace(is_settled=False, problem=problem)
     has_late_years = np.fmax.reduce(values, initial=0) > _YEAR_2040_S
-    if has_late_years and not cells.matches(column, r"\d{4}").any():
-        warning = (
-            "years of two digits below 69 are read as 20xx; if some are 19xx, write four digits"
+    if has_late_years and not required and not cells.matches(column, r"\d{4}").any():
+        row = int(np.nanargmax(values))
+        text = (
+            f"the year of {quote_cell(cells.cell_at(column, row))} may be 19xx or 20xx; write four "
+            f"digits, or give --columns {quoted(f'{name}=date')} if all years below 69 are 20xx"
         )
-        guess = guess._replace(warning=warning)
+        return guess._replace(is_settled=False, problem=Problem(name, text, row))
+    guess = _with_zone(name, column, guess, zones, np.flatnonzero(~np.isnan(values)))
     return guess._replace(reason=reason or {"": "", "dmy": "day first", "mdy": "month first"}[best])
+
+
+def _with_zone(name: str, column: Cells, date: Guess, zones: CodedTexts, rows: Array) -> Guess:
+    """Give dates the zone of the first of these rows, and a problem if a row cannot have it."""
+    clocks = np.array(zones.values)
+    codes = zones.codes[rows]
+    known = codes[(clocks != cells.ANY_ZONE)[codes]]
+    zone = date.notation.zone or (zones.values[known[0]] if len(known) else cells.ANY_ZONE)
+    date = date._replace(notation=date.notation._replace(zone=zone))
+    misfits = rows[~np.isin(clocks, [zone, cells.ANY_ZONE])[codes]]
+    if zone in (cells.ANY_ZONE, cells.AS_WRITTEN) or not len(misfits):
+        return date
+    row = int(misfits[0])
+    text = (
+        f"expected {cells.describe_zone(zone)}, got {quote_cell(cells.cell_at(column, row))}; "
+        "write an offset such as +09:00 in all times of the column or in none, as in any checkpoint"
+    )
+    return date._replace(is_settled=False, problem=Problem(name, text, row))
 
 
 def _date_order_problem(
@@ -384,15 +403,17 @@ def guess_feature(
     options: DataOptions,
     kind: str = "",
     reason: str = "",
+    zone: str = "",
 ) -> Guess:
     """Return how to read a column that is not a label.
 
     Args:
         kind: the kind that --columns or a checkpoint prescribes; "" to guess it.
         reason: why it is prescribed.
+        zone: of the column in a checkpoint; "" to take that of the cells.
     """
     notation = Notation(
-        mark.mark, order=kind.partition(":")[2], missing=tuple(options.missing or ())
+        mark.mark, order=kind.partition(":")[2], missing=tuple(options.missing or ()), zone=zone
     )
     if kind == "declared":  # as categorical, by its file or DataFrame
         return _guess_text(column, Notation(), options)

@@ -15,7 +15,8 @@ from hpcai.common.xp import Array
 from hpcai.data.encoding.preprocessing import is_number
 from hpcai.data.table import cells
 from hpcai.data.table.cells import Cells, quote_cell
-from hpcai.data.table.names import header_scorer, normalize_name
+from hpcai.data.table.names import header_scorer, is_other_header, list_columns, normalize_name
+from hpcai.errors import DataError
 
 TOP_ROWS = 300
 """The header must be among this many rows."""
@@ -25,6 +26,9 @@ COMMENT = ("#", "%", "//", "!")
 _MAX_FOOTER_ROWS = 20
 
 _MIN_ROWS_ABOVE_TOTAL = 5
+
+_SEARCHED_COLUMNS = 3
+"""A second header is sought by a name in this many columns, which keeps wide tables fast."""
 
 TOTAL = re.compile(
     r"(grand |sub-?)?totals?:?|sum:?|summe|gesamt(summe|ergebnis)?|insgesamt|totale|totaal|somme",
@@ -253,6 +257,7 @@ def _is_data(names: Sequence[str], below: Grid, above: Grid = ()) -> bool:
         return len(rising) < len(numeric) or not are_counted or is_unordered
     if numeric:
         return False
+    rows = [row for row in rows if sorted(row) != sorted(names)]  # see `require_one_header`
     repeated = sum(
         any(row[i].strip() == name for row in rows) for i, name in enumerate(names) if name
     )
@@ -298,6 +303,41 @@ def without_empty_rows(
         notes += ("rows that repeat the names of the columns are left out",)
     kept = np.setdiff1d(np.arange(block.rows), np.r_[empty, repeats])
     return block.select(kept)._replace(notes=notes)
+
+
+def second_header_error(place: str, words: Sequence[str], names: Sequence[str]) -> DataError:
+    """Return the error for a line or row that gives the columns other names than the header."""
+    return DataError(
+        f"{place}: expected the columns {list_columns(names)}, got a second header with "
+        f"{list_columns(words)}; move it and its rows to another file, and give --data csv:FOLDER, "
+        "which joins files by their names; if it is no header, remove it"
+    )
+
+
+def require_one_header(table: str, block: RowBlock, names: Sequence[str]) -> None:
+    """Raise DataError if a row of a block is another header.
+
+    Texts in a row of data may equal names too. So such a row must have all names, or stand next to
+    a row with a number.
+    """
+    if any(not cells.is_text(column) and not column.null_count for column in block.columns):
+        return  # every row has a number
+    words = [name for name in names if name and not is_numeric(name)]
+    is_candidate = np.zeros(block.rows, bool)
+    for column in filter(cells.is_text, block.columns[:_SEARCHED_COLUMNS]):
+        is_candidate |= cells.is_among(column, words)
+    if not is_candidate.any():
+        return
+    has_number = np.zeros(block.rows, bool)
+    for column in block.columns[:TOP_ROWS]:
+        has_number |= cells.matches(column, r"^\s*[-+]?[.,]?\d") & ~cells.is_among(column, names)
+    is_beside_number = np.roll(has_number, 1) | np.roll(has_number, -1)
+    has_only_names = np.logical_and.reduce([cells.is_among(part, names) for part in block.columns])
+    for number in np.flatnonzero(is_candidate & ~has_number & (is_beside_number | has_only_names)):
+        row = names_in([cells.cell_at(column, number) for column in block.columns], names)
+        are_names = len({*row}) == len(row) and not any(map(cells.is_missing, row[1:]))
+        if are_names and is_other_header(row, names):
+            raise second_header_error(f"{table} {block.locate(int(number))}", row, names)
 
 
 def is_note(row: Sequence[str], width: int) -> bool:

@@ -95,6 +95,24 @@ def header_scorer(expected: Collection[str]) -> Callable[[Iterable[str]], int]:
     return score
 
 
+def is_other_header(words: Sequence[str], names: Sequence[str]) -> bool:
+    """Return whether words name a table's columns, but not as its header does.
+
+    A header has a word for each column, and repeats two of the names, or one in its place.
+
+    >>> [is_other_header(text.split(), ["t", "x", "y"]) for text in ("t y x", "t u v", "x is big")]
+    [True, True, False]
+    """
+    # A name may have kept the mark of its comment, or its quotes.
+    found = [normalize_name(word.strip("#%!/'")).casefold() for word in words]
+    known = [normalize_name(name.strip("#%!/'")).casefold() for name in names]
+    if len(found) != len(known):
+        return False
+    matches = [word == name for word, name in zip(found, known, strict=True) if name]
+    shared = {*found} & {*known} - {""}
+    return not all(matches) and (len(shared) > 1 or any(matches))
+
+
 def find_columns(parts: Iterable[str], names: Collection[str]) -> tuple[list[str], list[str]]:
     """Return the columns that an option's list means, and the parts that mean no column.
 
@@ -142,6 +160,11 @@ def _loose(name: str) -> str:
 def source_name(column: Mapping[str, Any]) -> str:
     """Return the table's column that an encoding's column comes from; a date gives several."""
     return str(column.get("date", column["name"]))
+
+
+def holds_dates(column: Mapping[str, Any]) -> bool:
+    """Return whether an encoding's column, or its split, comes from a column of dates."""
+    return "date" in column or column["kind"] == "date"
 
 
 def has_class_names(label: Mapping[str, Any]) -> bool:

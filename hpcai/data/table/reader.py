@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.common.text import counted, name_list, printable, quoted
+from hpcai.common.text import counted, name_list, printable
 from hpcai.common.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding.preprocessing import (
@@ -29,7 +29,7 @@ from hpcai.data.table.convert import ConvertedTable, column_guesser, convert_col
 from hpcai.data.table.formats import OpenTable, TableReading
 from hpcai.data.table.guess import Guess, Problem
 from hpcai.data.table.layout import CHECKED_TOTAL, NO_TOTAL, reads_verbatim
-from hpcai.data.table.names import find_columns, list_columns, numbered
+from hpcai.data.table.names import find_columns, list_columns, match_names, numbered
 from hpcai.data.table.parts import SplitFiles, TablePart
 from hpcai.data.table.roles import (
     ColumnRoles,
@@ -92,6 +92,7 @@ def _read_parts(
 ) -> Dataset:
     """Return the data set of some files or DataFrames. known: see `_table_dataset`."""
     opened = [part._replace(table=named_like_model(part.table, options)) for part in opened]
+    options = _with_saved_split(options, opened)
     roles = find_roles(opened[0].table, options)
     if roles.classes:
         opened = [
@@ -107,6 +108,18 @@ def _read_parts(
         )
         return dataset._replace(warnings=(warning, *dataset.warnings))
     return dataset
+
+
+def _with_saved_split(options: DataOptions, opened: Sequence[TablePart]) -> DataOptions:
+    """Return the options with the checkpoint's column of groups or times, if nothing else splits.
+
+    A random split would test the model on rows that it has learned from.
+    """
+    saved = (options.like or {}).get("split")
+    is_split = options.group or options.time or any(part.split != "train" for part in opened)
+    if not saved or is_split or not match_names([saved["name"]], opened[0].table.names):
+        return options
+    return options._replace(**{saved["by"]: saved["name"]})
 
 
 def read_frames(name: str, data: Sequence[Any], options: DataOptions) -> Dataset:
@@ -211,6 +224,11 @@ def _table_dataset(
     encoding = dict(dataset.encoding or {})
     if any(note.endswith(NO_TOTAL) for note in notes):
         encoding[CHECKED_TOTAL] = True
+    marks = {
+        entry.notation.decimal for entry in converted.guesses.values() if entry.kind == "number"
+    }
+    if table.delimiter == ";" and "." in marks:
+        encoding[guess.SEMICOLONS] = True
     name_counts = Counter(table.header.names)
     if repeated := [column for column, count in name_counts.items() if column and count > 1]:
         encoding["repeated"] = repeated[:MAX_ENCODED_COLUMNS]
@@ -479,7 +497,7 @@ def _build_dataset(
 
     notes = _split_notes(table, converted.keys, rows, total, x.description)
     notes += _list_columns(converted.guesses, x.reasons, roles)
-    warnings = [*_changed_split_warning(roles), *_column_warnings(converted.guesses)]
+    warnings = _column_warnings(converted.guesses)
     encoding = featurize.table_encoding(x.encoding, y.encoding)
     if options.like and options.like.get("columns", ()) is None:
         encoding["columns"] = None  # a run keeps its encoding
@@ -527,18 +545,6 @@ def _split_notes(
     if keys is not None and keys.by == "time":
         notes.append(f"the test rows are the latest by {printable(keys.column)!r}")
     return notes
-
-
-def _changed_split_warning(roles: ColumnRoles) -> list[str]:
-    """Return a warning if the checkpoint was split by a column, and this run is not."""
-    saved = (roles.like or {}).get("split")
-    if not saved or saved["name"].casefold() == (roles.group or roles.time).casefold():
-        return []
-    flag = f"--{saved['by']}-column {quoted(saved['name'])}"
-    return [
-        f"the checkpoint's run had {flag}; without it the test rows include rows that it learned "
-        "from"
-    ]
 
 
 def _reading_fields(

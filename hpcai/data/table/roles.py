@@ -10,10 +10,12 @@ from hpcai.common.text import did_you_mean, printable
 from hpcai.data.encoding.preprocessing import label_columns
 from hpcai.data.encoding.spec import DataSpec, choose_label
 from hpcai.data.options import DataOptions
+from hpcai.data.table.cells import Notation
 from hpcai.data.table.formats import OpenTable
 from hpcai.data.table.names import (
     find_columns,
     has_class_names,
+    holds_dates,
     list_columns,
     match_names,
     normalize_name,
@@ -47,6 +49,14 @@ class ColumnRoles(NamedTuple):
         """The checkpoint's encoding of each feature and of the label, by name."""
         columns = [*self.like["columns"], self.like["label"]] if self.like else []
         return {column["name"]: column for column in columns}
+
+    @property
+    def saved_zones(self) -> dict[str, str]:
+        """The zone of each column of dates in the checkpoint, also of one that only splits rows."""
+        like = self.like or {}
+        columns = [*like.get("columns", ()), *filter(None, [like.get("split")])]
+        dates = filter(holds_dates, columns)
+        return {source_name(column): Notation.of(column, ()).zone for column in dates}
 
     def kind_of(self, column: str) -> str:
         """Return the prescribed kind of a column; "" if it is to be guessed."""

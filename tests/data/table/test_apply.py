@@ -150,7 +150,11 @@ def test_new_rows_keep_an_encoding_of_7_bits_which_would_pass_for_utf_8(tmp_path
 
 def test_a_point_before_three_digits_is_as_in_training_unless_it_may_group_thousands(tmp_path):
     (tmp_path / "t.csv").write_text("a;kind\n1.125;x\n")
-    assert features_of(Table(tmp_path / "t.csv", ENCODING))[0][0] == 1.125
+    of_semicolons = ENCODING | {"semicolons": True}
+    assert features_of(Table(tmp_path / "t.csv", of_semicolons))[0][0] == 1.125
+    assert features_of(Table(tmp_path / "t.csv", ENCODING, decimal=","))[0][0] == 1125
+    with pytest.raises(DataError, match="--decimal . if it is 1.125"):
+        Table(tmp_path / "t.csv", ENCODING)
     (tmp_path / "t.csv").write_text("a;kind\n1.125;x\n364;x\n")
     with pytest.raises(DataError, match="column 'a': '1.125' may have decimals or a separator"):
-        Table(tmp_path / "t.csv", ENCODING)
+        Table(tmp_path / "t.csv", of_semicolons)

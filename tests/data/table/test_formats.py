@@ -3,16 +3,18 @@
 import datetime
 import gzip
 import json
+from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from hpcai.data import sources
 from hpcai.data.dataset import hold_out
 from hpcai.data.encoding.preprocessing import decode_labels
 from hpcai.data.options import DataOptions
-from hpcai.data.table import csv_text, formats, reader
+from hpcai.data.table import cells, csv_text, formats, reader
 from hpcai.errors import DataError
 from tests.support.data.frame import Frame
 
@@ -135,12 +137,18 @@ def test_declared_categories_of_numbers_stay_categories_and_lists_are_names(read
     assert (values["zip"], values["tags"]) == (["3000", "8001"], ["[1, 2]", "[1]"])
 
 
-def test_a_time_with_a_zone_counts_in_its_local_hours(read):
-    hours = np.arange(ROWS) % 5
-    times = pa.array(hours * 3600, pa.timestamp("s", "+02:00"))
-    columns = read("t.parquet", parquet(pa.table(COLUMNS | {"at": times}))).encoding["columns"]
-    hour = next(column for column in columns if column["name"] == "at:hour")
-    assert hour["mean"] == pytest.approx(hours[hold_out(ROWS)[0]].mean() + 2)
+def test_sas_text_that_is_not_ascii_needs_its_encoding():
+    pytest.importorskip("pandas")
+    path = Path(__file__).with_name("cities.xpt")  # by pyreadstat.write_xport, in UTF-8
+    with pytest.raises(DataError, match="--encoding utf-8"):
+        sources.load(f"csv:{path}")
+    (city,) = sources.load(f"csv:{path}", encoding="utf-8").encoding["columns"]
+    assert city["values"] == ["Köln", "Łódź"]
+
+
+def test_names_with_undecodable_bytes_stay_apart():
+    cities = [name.encode("cp1251").decode(errors="surrogateescape") for name in ("Омск", "Тула")]
+    assert len(cells.texts(cells.from_objects(cities)).values) == 2
 
 
 def workbook(path, **sheets):

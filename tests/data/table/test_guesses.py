@@ -137,9 +137,26 @@ def test_a_mark_before_three_digits_is_decided_by_the_table_or_by_the_user(load)
     np.testing.assert_allclose(feature(advised, "a"), whole, atol=0.1)
     _, advised = refusal(load, table(";", a=points, b=whole))
     assert feature(advised, "a")[0] == pytest.approx(68.525, abs=1e-3)
-    decimals = load(table(";", a=[f"{1 + i / 7:.3f}" for i in range(ROWS)]))
-    assert feature(decimals, "a")[1] == pytest.approx(1.143)
-    assert "if that mark separates thousands, give --decimal ," in decimals.warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("delimiter", "mark", "more"),
+    [(";", ".", []), (";", ",", []), (",", ",", []), ("\t", ",", []), ("\t", ".", ["364"])],
+)
+def test_no_guess_decides_between_decimals_and_thousands(load, delimiter, mark, more):
+    content = table(
+        delimiter, a=[*(f"{516 + i}{mark}723" for i in range(ROWS)), *more][::-1][:ROWS]
+    )
+    assert "may have decimals or a separator of thousands" in refusal(load, content)[0]
+    for decimal in ".,":
+        data = load(content, f"--decimal {decimal}")
+        expected = 574.723 if decimal == mark else 574_723
+        assert feature(data, "a")[1 + len(more)] == pytest.approx(expected)
+
+
+def test_dollars_have_a_decimal_point(load):
+    data = load(table(a=[f"${98 + i},100" for i in range(ROWS)]))
+    assert feature(data, "a")[0] == pytest.approx(98_100)
 
 
 NO_CLASSES = {
@@ -229,7 +246,7 @@ MOMENTS = [
 ]
 DATES = [
     "%Y-%m-%d", "%Y/%m/%d", "%d.%m.%Y", "%d/%m/%Y", "%m/%d/%Y", "%m/%d/%y", "%d-%b-%y", "%B %d, %Y", "%d %b %Y",
-    "%Y-%m-%d %H:%M:%S", "%Y-%m-%dT%H:%M:%S.%f+02:00", "%m/%d/%Y %I:%M %p",
+    "%Y-%m-%d %H:%M:%S", "%Y-%m-%dT%H:%M:%S.%fZ", "%m/%d/%Y %I:%M %p",
 ]  # fmt: skip
 
 
@@ -419,7 +436,7 @@ def test_dates_as_numbers_and_texts_that_are_no_dates(load):
     data = load(
         table(
             **cells,
-            long=[f"{moment:%A, %B %d, %Y %H:%M} CET" for moment in MOMENTS],
+            long=[f"{moment:%A, %B %d, %Y %H:%M} GMT" for moment in MOMENTS],
             season=["2004-05", "2005-06"] * 30,
         )
     )
@@ -433,7 +450,7 @@ def test_a_header_may_have_falling_years_but_no_second_order(load):
         load(table(**{"2021": AMOUNTS, "2020": AMOUNTS[::-1]}).replace("x,", "2022,", 1))
     ) == ["2022", "2021", "2020"]
     message, advised = refusal(load, BODY.replace("\n4,", "\na,y,x\n4,", 1))
-    assert "a row names the columns in another order" in message
+    assert "got a second header with a, y, x" in message
     assert advised is None
 
 
@@ -520,12 +537,13 @@ def test_a_table_whose_columns_are_all_left_out_gives_the_reasons(load):
         load(table(x=["same"] * ROWS))
 
 
-def test_years_of_two_digits_that_land_far_in_the_future_give_a_warning(load):
-    data = load(table(born=[f"25/03/{50 + i % 10}" for i in range(ROWS)]))
-    assert feature(data, "born:year") == pytest.approx([2050 + i % 10 for i in range(ROWS)])
-    assert any(
-        "years of two digits below 69 are read as 20xx" in warning for warning in data.warnings
+def test_years_of_two_digits_that_land_far_in_the_future_are_refused(load):
+    content = table(born=[f"25/03/{50 + i % 10}" for i in range(ROWS)])
+    assert (
+        "19xx or 20xx; write four digits, or give --columns born=date" in refusal(load, content)[0]
     )
+    data = load(content, "--columns born=date")
+    assert feature(data, "born:year") == pytest.approx([2050 + i % 10 for i in range(ROWS)])
 
 
 def test_numbers_of_eight_digits_that_are_no_days_stay_numbers(load):

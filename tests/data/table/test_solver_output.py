@@ -121,6 +121,86 @@ def test_a_folder_has_a_file_for_each_case(tmp_path, suffix):
     check(folder)
 
 
+def write_restarted(path, second, mark="# ", delimiter=" "):
+    with path.open("w") as file:
+        for header, rows in (NAMES, ROWS[:30]), (second.split(), ROWS[30:]):
+            columns = rows[:, np.arange(len(header)) % 3]
+            header = delimiter.join(header)
+            np.savetxt(file, columns, delimiter=delimiter, header=header, comments=mark)
+
+
+@pytest.mark.parametrize("block_bytes", [500, 1 << 20])
+@pytest.mark.parametrize(
+    ("mark", "delimiter"), [("# ", " "), ("#", ","), ("% ", "\t"), ("", ","), ("", " ")]
+)
+@pytest.mark.parametrize("second", ["mach drag alpha", "re alpha drag", "mach x2 x3"])
+def test_a_second_header_with_other_names_is_refused(
+    path, monkeypatch, block_bytes, mark, delimiter, second
+):
+    monkeypatch.setattr(csv_text, "BLOCK_BYTES", block_bytes)
+    write_restarted(path, second, mark, delimiter)
+    for read in load, predicted_rows:
+        with pytest.raises(DataError, match=f"line 32: .* header with {second.replace(' ', ', ')}"):
+            read(path)
+
+
+@pytest.mark.parametrize("delimiter", " ,")
+@pytest.mark.parametrize("mark", ["# ", "#", "% ", "", "# columns: "])
+def test_a_second_header_may_repeat_the_first_but_not_differ_in_width(path, mark, delimiter):
+    write_restarted(path, "mach alpha drag", mark, delimiter)
+    data = load(path)
+    assert len(data.x_train) + len(data.x_test) == len(ROWS)
+    for second in "mach drag", "mach alpha drag lift":
+        write_restarted(path, second, mark, delimiter)
+        with pytest.raises(DataError):
+            load(path)
+
+
+def test_a_second_header_among_texts_is_refused_but_values_may_equal_names(path):
+    games = "home,away,drag\n" + "x,home,won\nhome,x,lost\ny,home,won\n" * 5
+    path.write_text(games)
+    assert len(load(path).x_train) == 12
+    path.write_text(games + "away,home,drag\nx,y,won\n")
+    with pytest.raises(DataError, match="line 17: .* second header"):
+        load(path)
+
+
+def test_plumeds_colvar_with_restarts(path):
+    header = "FIELDS mach alpha drag\nSET min_alpha -pi\nSET periodic\nSET max_alpha pi"
+    with path.open("w") as file:
+        for rows in np.split(ROWS, 2):
+            np.savetxt(file, rows, header=header, comments="#! ")
+    check(path)
+    assert load(path, "column3", has_header=False).shape == (2,)
+    with path.open("a") as file:
+        np.savetxt(file, ROWS, header="FIELDS a b c", comments="#! ")
+    with pytest.raises(DataError, match="line 49: .* second header with a, b, c"):
+        load(path)
+
+
+XVG = '# gmx energy\n@    title "E"\n@    xaxis  label "Time (ps)"\n@    yaxis  label "RMSD (nm)"\n'
+
+
+@pytest.mark.parametrize(
+    ("commands", "names"),
+    [
+        ('@TYPE xy\n@ s1 legend "Kinetic En."\n@ s0 legend "LJ (SR)"', ["LJ (SR)", "Kinetic En."]),
+        ('@ legend string 0 "a"\n@ legend string 1 "b"', ["a", "b"]),
+        ("@TYPE xy", ["RMSD (nm)"]),
+        ("@TYPE xy", ["column2", "column3"]),
+        ('@TYPE xydy\n@ s0 legend "a"\n@ s1 legend "b"', ["a", "column3"]),
+    ],
+)
+def test_an_xvg_file_of_gromacs(path, commands, names):
+    rows = ROWS[:, : 1 + len(names)]
+    np.savetxt(path, rows, header=XVG + commands, footer="&", comments="")
+    check(path, rows, ["Time (ps)", *names])
+    with path.open("a") as file:
+        np.savetxt(file, rows)
+    with pytest.raises(DataError, match="expected one set of rows"):
+        load(path, names[-1])
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("model", ["mlp", "fm"])
 def test_a_run_that_took_comments_for_rows_resumes_and_predicts(path, monkeypatch, model):
