@@ -12,6 +12,7 @@ from hpcai.errors import UsageError
 from hpcai.nn import layers, models
 from hpcai.nn.layers import Cache, Layer, Parameter, Params
 from hpcai.nn.models import ALL, Model
+from hpcai.nn.own_layers import compared_between_ranks
 from hpcai.nn.split import Split
 
 
@@ -41,6 +42,7 @@ def with_split_linears(model: Model, split: Split) -> Model:
             f"--mesh tp={split.parts} expected an nn.linear with {split.parts} or more outputs to "
             f"split, and model {model.name} has none; take dp or pp, or --zero 3 to save memory"
         )
+    parts = [compared_between_ranks(layer, split) for layer in parts]
     return models.sequential(model.name, *parts, loss=model.loss)._replace(numbers=model.numbers)
 
 

@@ -83,20 +83,20 @@ def resumed_or_fresh(
     tokenizer_files: dict[str, bytes] = {}  # filled in place, since on_root broadcasts a result
     comm.on_root(lambda: tokenizer_files.update(data.tokenizer_files(settings)))
 
-    def warn_of_changes() -> None:
-        changed_inputs.warn_of_weights(settings, progress.parents)
-        changed_inputs.warn_of_tokenizer(settings, tokenizer_files)
+    def compare_inputs() -> None:
+        changed_inputs.require_weights(settings, progress.parents)
+        changed_inputs.require_tokenizer(settings, tokenizer_files)
 
     with signals.stopping_slow_work(comm):
         resumed = resume.restored(replica, job)
         progress = resumed or Progress()
+        if resumed is not None:
+            WorkGroup(comm).on_root(compare_inputs, "comparing the inputs")
         training = new_training(job, settings, replica, progress, callbacks.asked_for(settings))
         for callback in training.callbacks:
             callback.start(resumes=resumed is not None)
         if resumed is None:
             progress.parents = resume.start_afresh(replica)
-        else:
-            WorkGroup(comm).on_root(warn_of_changes, "comparing the inputs")
 
     with (
         contextlib.closing(training),

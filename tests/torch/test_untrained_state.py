@@ -206,11 +206,12 @@ def test_state_that_a_checkpoint_lacks_or_has_in_excess_is_named(comm, fit, capf
         return net
 
     fit(module(dropped=2, resized=2), steps=1)
-    tuned = module(added=2, resized=3)
+    with pytest.raises(hpcai.errors.CheckpointError, match="module.added.* got .*module.dropped"):
+        fit(module(added=2, resized=2), "renamed", weights=f"{fit.root}/run", steps=1)
+    tuned = module(resized=3)
     fit(tuned, "tuned", weights=f"{fit.root}/run", steps=1)
     warnings = comm.on_root(lambda: capfd.readouterr().err)
-    assert "match the model in module.added, module.resized" in warnings.replace("'", "")
-    assert "has module.dropped, which the model lacks" in warnings.replace("'", "")
+    assert "match the model in module.dropped, module.resized" in warnings.replace("'", "")
     assert tuned.resized.shape == (3,)
 
 

@@ -91,7 +91,7 @@ def test_a_later_run_reads_its_data_like_the_earlier_model(earlier, tmp_path, fi
     if first in NAMED and second in NAMED:
         frame = frame[["c", "label", "a", "b"]]
     options = source(second, frame, tmp_path) | {"weights": before.checkpoint}
-    if task == "classes":
+    if task == "classes" and (first in NAMED) == (second in NAMED):
         options["teacher"] = before.checkpoint
     after = fit(tmp_path / "run", **options)
     x = frame[INPUTS]

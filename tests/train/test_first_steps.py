@@ -8,7 +8,7 @@ import pytest
 import hpcai
 from hpcai import nn
 from hpcai.errors import DataError, UsageError
-from hpcai.train.builders import user_objects
+from hpcai.train.builders import optimizer_probe
 from hpcai.train.options import parser
 from tests.support.nodes import on_nodes
 
@@ -40,35 +40,77 @@ def writes_a_row(params, grads, cache, dy):
     grads["g"][0] = (dy * cache["x"]).sum(0)[0]
 
 
-@pytest.mark.parametrize(
-    "gradients, warning",
-    [
-        (writes, ""),
-        (assigns, ""),
-        (adds, "does not overwrite all of grads['g']"),
-        (returns, "does not overwrite all of grads['g']"),
-        (writes_a_row, "does not overwrite all of grads['g']"),
-        (None, "has parameters, but no `gradients` function"),
-    ],
-)
-def test_a_slip_in_a_layers_gradients_is_named_before_training(capsys, gradients, warning):
-    def forward(params, cache, x):
-        cache["x"] = x
-        return params["g"] * x
+def writes_a_row_and_adds_the_rest(params, grads, cache, dy):
+    writes_a_row(params, grads, cache, dy)
+    grads["g"][1:] += (dy * cache["x"]).sum(0)[1:]
+
+
+def gain_after_training(gradients, ranks=1, noise=lambda: lambda x: x, **options):
+    """noise: makes each rank's function that changes the layer's input."""
 
     def model(data):
+        change = noise()
+
+        def forward(params, cache, x):
+            cache["x"] = change(x)
+            return params["g"] * cache["x"]
+
         parameters = {"g": nn.Parameter((4,), 1.0, "constant")}
         gain = nn.Layer("gain", parameters, forward, lambda p, _, dy: dy * p["g"], gradients)
         layers = nn.flatten(), nn.linear("a", outputs=4), gain, nn.linear("b", outputs=data.outputs)
         return nn.sequential("mine", *layers, inputs=data.shape, loss=nn.softmax_cross_entropy())
 
-    hpcai.fit(model, "digits", steps=1)
-    before_training, _, _ = capsys.readouterr().err.partition("epoch")
-    assert warning in before_training
-    assert before_training.count("layer 'gain'") == bool(warning)
+    options |= {"steps": 3, "optimizer": "sgd", "run_dir": "gain"}
+    runs = hpcai.run_threads(ranks, lambda comm: hpcai.fit(model, "digits", comm, **options))
+    return runs[0].parameters["gain.g"]
 
 
-def test_gradients_that_may_keep_state_get_no_trial_call():
+@pytest.mark.parametrize(
+    "gradients, options",
+    [
+        (assigns, {}),
+        (adds, {}),
+        (adds, {"micro_batches": 2}),
+        (returns, {}),
+        (returns, {"ranks": 2, "mesh": "tp=2"}),
+        (writes_a_row_and_adds_the_rest, {"ranks": 2, "zero": 3}),
+    ],
+)
+def test_a_layers_gradients_may_be_assigned_added_or_returned(gradients, options):
+    expected = gain_after_training(writes)
+    assert np.abs(expected - 1).min() > 1e-4
+    np.testing.assert_allclose(gain_after_training(gradients, **options), expected, atol=1e-6)
+
+
+@pytest.mark.parametrize(
+    "gradients, message",
+    [
+        (None, "expected a `gradients` function"),
+        (lambda params, grads, cache, dy: dy.sum(0), "a result of type ndarray"),
+        (lambda params, grads, cache, dy: {"gain.g": dy.sum(0)}, "got the names g, gain.g"),
+    ],
+)
+def test_gradients_that_would_be_lost_are_refused(gradients, message):
+    with pytest.raises(UsageError, match=message):
+        gain_after_training(gradients)
+    assert gain_after_training(lambda *_: None).tolist() == [1] * 4
+
+
+def test_ranks_of_a_split_must_draw_the_same_numbers_in_a_layer():
+    def dropout(seed):
+        rng = np.random.default_rng(seed)
+        return lambda x: x * (rng.random(x.shape) < 0.5)
+
+    with pytest.raises(UsageError, match="the same output of layer 'gain' on each rank"):
+        gain_after_training(writes, 2, lambda: dropout(None), mesh="tp=2")
+    np.testing.assert_allclose(
+        gain_after_training(writes, 2, lambda: dropout(0), mesh="tp=2"),
+        gain_after_training(writes, 1, lambda: dropout(0)),
+        atol=1e-6,
+    )
+
+
+def test_functions_that_may_keep_state_get_no_trial_call():
     calls = []
     count = 0
 
@@ -85,8 +127,8 @@ def test_gradients_that_may_keep_state_get_no_trial_call():
     def remembers(params, grads, cache, dy, seen=[]):  # noqa: B006
         seen.append(dy)
 
-    assert not any(map(user_objects._keeps_no_state, (appends, counts, draws, remembers, print)))
-    assert user_objects._keeps_no_state(lambda params, grads, cache, dy: np.sum(dy) * count)
+    assert not any(map(optimizer_probe._keeps_no_state, (appends, counts, draws, remembers, print)))
+    assert optimizer_probe._keeps_no_state(lambda params, grads, cache, dy: np.sum(dy) * count)
 
 
 @pytest.mark.parametrize("had_other_run", [False, True])

@@ -146,7 +146,9 @@ def test_a_published_recipe_equals_torch_and_transformers(tmp_path, schedule):
         optimizer.step()
         rates.step()
     adam = {"adam_beta1": 0.8, "adam_beta2": 0.95, "adam_epsilon": 0.01, "weight_decay": 0.1}
-    decay = {"lr": 0.2, "lr_schedule": schedule, "lr_final": 0.02, "lr_decay_steps": 4}
+    decay = {"lr": 0.2, "lr_schedule": schedule, "lr_final": 0.02}
+    if schedule == "wsd":
+        decay["lr_decay_steps"] = 4
     parameters, _ = went(tmp_path, optimizer="adamw", **adam, **decay)
     assert np.allclose(parameters["matrix"], matrix.detach().numpy(), rtol=1e-9)
 

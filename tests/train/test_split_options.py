@@ -50,7 +50,9 @@ def normalized(model):
 
 
 @pytest.mark.parametrize("split", [{"mesh": "tp=2"}, {"zero": 1}], ids=str)
-@pytest.mark.parametrize("optimizer", [lambda model: optim.lamb(model.layout), normalized])
+@pytest.mark.parametrize(
+    "optimizer", [lambda model: optim.lamb(model.layout), normalized, normalized(None)]
+)
 def test_an_optimizer_with_norms_is_refused(tmp_path, optimizer, split):
     with pytest.raises(hpcai.UsageError, match="does not work with --(mesh tp=2|zero 1), which"):
         trained(tmp_path, 2, optimizer=optimizer, **split)
@@ -98,31 +100,31 @@ def trained_with(optimizer_of, folder, ranks, **options):
     [(2, {"zero": 1}), (3, {"zero": 3}), (3, {"mesh": "tp=3"}), (2, {"mesh": "pp=2"})],
     ids=str,
 )
-def test_an_optimizer_that_all_reduces_its_norm_trains_and_resumes(tmp_path, capsys, ranks, split):
+def test_an_optimizer_that_all_reduces_its_norm_trains_and_resumes(tmp_path, ranks, split):
     expected = trained_with(all_reducing, tmp_path / "alone", 1, lr_schedule="constant")
     options = {"lr_schedule": "constant", "resume": "auto", **split}
     trained_with(all_reducing, tmp_path / "split", ranks, steps=4, **options)
     for name, array in trained_with(all_reducing, tmp_path / "split", ranks, **options).items():
         np.testing.assert_allclose(array, expected[name], atol=1e-10, err_msg=name)
-    assert "may give different results" not in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("split", [{"mesh": "tp=2"}, {"zero": 1}], ids=str)
-def test_a_local_norm_beside_an_all_reduced_one_gets_a_warning(tmp_path, capsys, split):
-    trained_with(lambda comm: all_reducing(comm, has_local_norm=True), tmp_path, 2, **split)
-    assert "a norm that it does not all-reduce" in capsys.readouterr().err
+def test_a_local_norm_beside_an_all_reduced_one_is_refused(tmp_path, split):
+    with pytest.raises(hpcai.UsageError, match="a norm that it does not all-reduce"):
+        trained_with(lambda comm: all_reducing(comm, has_local_norm=True), tmp_path, 2, **split)
 
 
 @pytest.mark.parametrize("zero", [1, 2])
-def test_a_norm_of_each_bucket_gets_a_warning_with_the_cure(tmp_path, capsys, zero):
-    trained_with(all_reducing, tmp_path / "buckets", 2, zero=zero, bucket_bytes=2048)
-    (size,) = re.findall(r"single bucket, pass --bucket-bytes (\d+)", capsys.readouterr().err)
+def test_a_norm_of_each_bucket_is_refused_with_the_cure(tmp_path, zero):
+    with pytest.raises(hpcai.UsageError) as refusal:
+        trained_with(all_reducing, tmp_path / "buckets", 2, zero=zero, bucket_bytes=2048)
+    (size,) = re.findall(r"single bucket, pass --bucket-bytes (\d+)", str(refusal.value))
     cured = trained_with(all_reducing, tmp_path / "cured", 2, zero=zero, bucket_bytes=int(size))
     for name, array in trained_with(all_reducing, tmp_path / "alone", 1).items():
         np.testing.assert_allclose(cured[name], array, atol=1e-10, err_msg=name)
 
 
-def test_under_tp_only_the_norms_of_split_arrays_need_an_all_reduce(tmp_path, capsys):
+def test_under_tp_only_the_norms_of_split_arrays_need_an_all_reduce(tmp_path):
     def layerwise(comm):
         def optimizer(model):
             def update(params, grads, state, step, lr, scale):
@@ -141,7 +143,6 @@ def test_under_tp_only_the_norms_of_split_arrays_need_an_all_reduce(tmp_path, ca
     expected = trained_with(layerwise, tmp_path / "alone", 1)
     for name, array in trained_with(layerwise, tmp_path / "split", 3, mesh="tp=3").items():
         np.testing.assert_allclose(array, expected[name], atol=1e-10, err_msg=name)
-    assert "may give different results" not in capsys.readouterr().err
 
 
 def test_an_elementwise_optimizer_may_know_the_layout(tmp_path):

@@ -16,13 +16,14 @@ from hpcai.checkpoint import finding, format
 from hpcai.checkpoint.contents import Manifest
 from hpcai.checkpoint.format import Checkpoint, CheckpointReader
 from hpcai.checkpoint.shards import ArrayRun
-from hpcai.common import arena, log
+from hpcai.common import arena
 from hpcai.common.text import short_repr
 from hpcai.common.xp import Array
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.run.state import Capture
 from hpcai.tools.rl.agent import Agent
 from hpcai.tools.rl.environments import Environments
+from hpcai.tools.rl.fixed import sizes
 
 MAX_RECORDS = 10_000
 """A checkpoint keeps the records of this many iterations, the last ones."""
@@ -144,9 +145,9 @@ def _load_into(
             ) from None
         agent.take_fixed_arrays(_fixed_arrays(agent, saved, path))
     elif has_default_bounds:
-        log.warn(
-            f"{path} lacks the bounds of actions, so they are -1 and 1; if its run had an "
-            "action_space, give it again"
+        raise CheckpointError(
+            f"expected the bounds of actions in {path}, got none; give the action_space of its "
+            "run, which has the bounds -1 and 1 if the run was given none"
         )
     agent.flat[...] = saved.arrays["params"][: agent.flat.size]
     agent.steps = record["steps"]
@@ -183,8 +184,8 @@ def _fixed_arrays(agent: Agent, saved: Checkpoint, path: str) -> dict[str, Array
     arrays = {
         name.removeprefix(FIXED): view for name, view in views.items() if name.startswith(FIXED)
     }
-    expected = {name: array.size for name, array in agent.fixed_arrays().items()}
-    got = {name: array.size for name, array in arrays.items()}
+    expected = sizes(agent.fixed_arrays())
+    got = sizes(arrays)
     if expected != got:
         raise CheckpointError(
             "expected a checkpoint with buffers and frozen parameters of the sizes "

@@ -11,7 +11,6 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import Communicator, job, votes
-from hpcai.common import log
 from hpcai.common.arguments import integer, require
 from hpcai.common.text import counted, one_line, short_repr
 from hpcai.common.xp import Array
@@ -27,8 +26,8 @@ class Environments(gymnasium.vector.VectorEnv):
     """A gymnasium vector environment that is spread over the ranks of a communicator.
 
     `reset` and `step` are collective: all ranks give the actions of all environments, and get all
-    results. An environment takes the action of the rank that has it in `local`; actions that differ
-    between ranks get one warning. Results equal those of gymnasium's SyncVectorEnv on any number of
+    results. A rank may give None for the environments that are not in its `local`.
+    Results equal those of gymnasium's SyncVectorEnv on any number of
     ranks. The step after an episode's end ignores its action and resets the environment. If a
     solver group fails, its episode is truncated, and `infos["dropped"]` has the reason.
 
@@ -68,7 +67,6 @@ class Environments(gymnasium.vector.VectorEnv):
         self._make = comm.on_all(lambda: _env_factory(source, self.num_envs, comm.size, options))
         self.envs: list[Any] = []
         self._reserved = False
-        self._warned_of = set[str]()
         self.spread_over(comm)
 
         specs = [(self.num_envs, env.observation_space, env.action_space) for env in self.envs]
@@ -183,32 +181,20 @@ class Environments(gymnasium.vector.VectorEnv):
             self.channel.close()
 
     def _check_batch(self, name: str, batch: Any, problem: str) -> None:
-        """Raise any rank's problem as UsageError, and warn once if the batches differ. Collective.
+        """Raise UsageError for any rank's problem, or if the batches differ. Collective.
 
-        A difference is no error, since a rank may fill in only its own environments.
+        An environment takes its own rank's entry. A rank that gave another would get the results
+        of an action that it has not chosen.
         """
-        differs = (
-            self.comm.size > 1 and name not in self._warned_of and not self._equals_root(batch)
-        )
-        if not votes.any_true(self.comm, problem or differs):
-            return
+        own = [] if problem else [_flatten(batch[env_id]) for env_id in self.local]
+        taken = [entry for entries in self.comm.allgather_object(own) for entry in entries]
+        if len(taken) == self.num_envs and not all(map(_agrees, batch, taken)):
+            problem = (
+                f"expected the same {name} on all ranks, got others on rank {self.comm.rank}; seed "
+                f"all ranks alike, or pass envs.comm.broadcast_object({name})"
+            )
         if first_problem := votes.first(self.comm, problem):
             raise UsageError(first_problem)
-        self._warned_of.add(name)
-        if self.comm.rank == 0:
-            log.warn(
-                f"the ranks give different {name}, and each rank's entries count only for its own "
-                "environments, envs.local; if a rank uses its other entries too, seed all ranks "
-                f"alike, or pass envs.comm.broadcast_object({name})"
-            )
-
-    def _equals_root(self, batch: Any) -> bool:
-        """Return whether rank 0 gives the same batch, up to rounding. Collective."""
-        values = np.array(_flatten(batch))
-        expected = self.comm.broadcast_object(values)
-        if values.shape == expected.shape and values.dtype.kind == expected.dtype.kind == "f":
-            return np.allclose(values, expected, rtol=1e-4, atol=1e-5, equal_nan=True)
-        return np.array_equal(values, expected)
 
     def _gather_results(self) -> tuple[Any, Array, Array, Array, dict[str, Any]]:
         """Wait for this rank's steps, and return the results of all ranks, as `step` does."""
@@ -307,6 +293,15 @@ class Environments(gymnasium.vector.VectorEnv):
     def gather(self, local_rows: Array) -> Array:
         """All-gather an array that has a row for each of this rank's environments. Collective."""
         return self.comm.allgatherv(local_rows)
+
+
+def _agrees(entry: Any, expected: list[Any]) -> bool:
+    """Return whether an environment's entry is None, or has these scalars up to rounding."""
+    values = _flatten(entry)
+    if values == expected or all(value is None for value in values):
+        return True
+    is_real = any(isinstance(value, float) for value in values) and len(values) == len(expected)
+    return is_real and np.allclose(values, expected, rtol=1e-4, atol=1e-5, equal_nan=True)
 
 
 def _flatten(batch: Any) -> list[Any]:

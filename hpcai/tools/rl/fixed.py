@@ -12,10 +12,7 @@ from hpcai.nn.untrained import SERIALIZED
 
 
 class FixedArrays:
-    """The untrained tensors of a module. Their names begin with its role, such as "policy".
-
-    left_out: the names of its state that is not a dense tensor; checkpoints have no place for it.
-    """
+    """The untrained state of a module. Its names begin with its role, such as "policy"."""
 
     def __init__(self, role: str, module: Any):
         from hpcai.torch.fit import module_state
@@ -24,11 +21,7 @@ class FixedArrays:
         # a shared tensor has one name here
         tensors = [*module.named_parameters(role), *module.named_buffers(role)]
         self._names = {name for name, _ in tensors}
-        self.left_out = [
-            name.removesuffix(SERIALIZED)
-            for name in self._access.names()
-            if name.endswith(SERIALIZED)
-        ]
+        self._names |= {name for name in self._access.names() if name.endswith(SERIALIZED)}
 
     def read(self) -> dict[str, Array]:
         """Return copies of the tensors, by name."""
@@ -45,10 +38,17 @@ class FixedArrays:
         """
         changed = {}
         for name, current in self._access.read(arrays).items():
+            if name.endswith(SERIALIZED):  # its length depends on its value
+                changed[name] = arrays[name].astype(np.uint8)
             # Writing an equal tensor of f64 would round it to f32.
-            if not np.array_equal(_as_floats(current), arrays[name]):
+            elif not np.array_equal(_as_floats(current), arrays[name]):
                 changed[name] = _from_floats(arrays[name], current)
         self._access.write(changed)
+
+
+def sizes(arrays: Mapping[str, Array]) -> dict[str, int]:
+    """Return the sizes of the dense tensors, which two modules must share to exchange arrays."""
+    return {name: array.size for name, array in arrays.items() if not name.endswith(SERIALIZED)}
 
 
 def _is_stored_as_bytes(array: Array) -> bool:

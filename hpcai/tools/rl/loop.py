@@ -14,10 +14,9 @@ from hpcai.checkpoint.contents import Manifest
 from hpcai.checkpoint.format import Checkpoint
 from hpcai.comm import Communicator
 from hpcai.comm import job as processes
-from hpcai.common import log
 from hpcai.common.arguments import Reader, integer, one_of, require
 from hpcai.common.output import ignoring_write_errors
-from hpcai.common.text import counted, did_you_mean, name_list, short_repr
+from hpcai.common.text import counted, did_you_mean, short_repr
 from hpcai.errors import HpcaiError, Preempted, RankFailed, RanksLost, StallError, UsageError
 from hpcai.ops import blas
 from hpcai.run import exchange
@@ -26,7 +25,7 @@ from hpcai.run.settings import RunSettings
 from hpcai.run.sinks import Monitoring
 from hpcai.run.state import Capture
 from hpcai.run.steps import Steps
-from hpcai.tools.rl import checkpoints
+from hpcai.tools.rl import checkpoints, fixed
 from hpcai.tools.rl.agent import Agent
 from hpcai.tools.rl.checkpoints import LearnerState
 from hpcai.tools.rl.environments import Environments
@@ -310,9 +309,7 @@ def _describe_networks(agent: Agent) -> dict[str, Any]:
     return {
         "networks": [(slot.name, slot.shape) for slot in agent.layout.slots],
         "layers": [network.kinds for network in agent.networks.values()],
-        "buffers and frozen parameters": {
-            name: array.size for name, array in agent.fixed_arrays().items()
-        },
+        "buffers and frozen parameters": fixed.sizes(agent.fixed_arrays()),
     }
 
 
@@ -325,12 +322,6 @@ def _broadcast_agent(comm: Communicator, agent: Agent) -> None:
     """
     comm.broadcast(agent.flat)
     agent.take_fixed_arrays(comm.on_root(agent.fixed_arrays))
-    left_out = [name for fixed in agent.fixed for name in fixed.left_out]
-    if left_out and comm.rank == 0:
-        log.warn(
-            f"ranks do not share {name_list(left_out)}, and checkpoints lack it; keep such state "
-            "in dense buffers"
-        )
     described = comm.on_root(agent.describe_spaces)
 
     def take_spaces() -> None:

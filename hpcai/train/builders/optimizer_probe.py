@@ -6,6 +6,8 @@ An optimizer that takes norms sees the change. If it all-reduces them, the other
 
 from __future__ import annotations
 
+import dis
+import inspect
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -13,7 +15,6 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.comm import Communicator, votes
-from hpcai.common import log
 from hpcai.common.xp import Array, to_host, to_library
 from hpcai.errors import UsageError
 from hpcai.nn import models
@@ -49,10 +50,10 @@ class _Split(NamedTuple):
 def check(
     settings: TrainingSettings, model: Model, mesh: Mesh, units: Sequence[slice], xp: Any
 ) -> None:
-    """Raise UsageError if an update depends on other elements of its rank, but of no other rank.
+    """Raise UsageError if an update depends on how the ranks split the parameters. Collective.
 
-    Warn if it depends on other ranks too, but also on how they split the elements. Only a fresh
-    `update` is tried: one that all runs share may count its calls. Collective.
+    An `update` that all instances share may count its calls, so it is tried only if it surely
+    keeps no state.
 
     units: the slices of the layout of which ZeRO gives each rank a chunk.
     """
@@ -60,7 +61,8 @@ def check(
     if split is None:
         return
     build = partial(user_objects.optimizer, settings.optimizer, model, xp)
-    if votes.any_true(mesh.world, mesh.world.on_all(lambda: build().update == build().update)):
+    first, second = mesh.world.on_all(lambda: (build().update, build().update))
+    if votes.any_true(mesh.world, first == second and not _keeps_no_state(first)):
         return
     flag = f"--optimizer {settings.optimizer}"
     problem = f"{flag} does not work with {split.option}, which splits the parameters among ranks"
@@ -114,20 +116,34 @@ def check(
     is_global = np.allclose(on_first, on_second, TOLERANCE, rounding, equal_nan=True)
     if votes.any_true(mesh.world, len(split.segments) > 1):
         all_bytes = mesh.world.allreduce_object(model.layout.size * plain.itemsize, max)
-        doubt = (
-            "is called for each bucket of parameters, so a norm in it covers only that bucket. To "
-            f"put all parameters into a single bucket, pass --bucket-bytes {all_bytes}"
+        raise UsageError(
+            f"{problem}: its update is called for each bucket of parameters, so a norm in it "
+            "covers only that bucket. To put all parameters into a single bucket, pass "
+            f"--bucket-bytes {all_bytes}"
         )
-    elif votes.any_true(mesh.world, not is_global):
-        doubt = (
-            "seems to take a norm that it does not all-reduce, so the norm covers only one rank's "
-            "shard. Sum the squared norm over the ranks with an all-reduce, before you take its "
-            "root."
+    if votes.any_true(mesh.world, not is_global):
+        raise UsageError(
+            f"{problem}: its update depends on which rank holds an element, as through a norm that "
+            "it does not all-reduce; all-reduce each norm, or take dp without --zero"
         )
-    else:
-        return
-    if mesh.world.rank == 0:
-        log.warn(f"{flag} may give different results with {split.option}: its update {doubt}")
+
+
+def _keeps_no_state(function: Any) -> bool:
+    """Return whether a function surely uses only its arguments, numbers and array modules."""
+    if not inspect.isfunction(function):
+        return False
+    code = function.__code__
+    variables = inspect.getclosurevars(function)
+    used = [*variables.nonlocals.values(), *variables.globals.values()]
+    used += [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+    are_constants = all(
+        isinstance(value, (int, float, str))
+        or (inspect.ismodule(value) and value.__name__ in ("numpy", "cupy", "math"))
+        for value in used
+    )
+    assigns = any(step.opname in ("STORE_GLOBAL", "STORE_DEREF") for step in dis.Bytecode(code))
+    has_inner_code = any(map(inspect.iscode, code.co_consts))  # whose variables were not examined
+    return are_constants and not (assigns or has_inner_code or "random" in code.co_names)
 
 
 def _split_of(

@@ -14,16 +14,18 @@ from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained.config import full_box
 from hpcai.checkpoint.redistribute import Redistribution
 from hpcai.comm import Communicator, WorkGroup
-from hpcai.common import arena, log
+from hpcai.common import arena
 from hpcai.common.xp import Array, to_library
 from hpcai.data import migration
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding.spec import DataSpec
+from hpcai.data.language import text
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import models, table, teacher
 from hpcai.nn.models import Model
 from hpcai.train.checkpoints import source_model
 from hpcai.train.settings import TrainingSettings
+from hpcai.train.setup import data
 
 LOSSES = ("softmax_cross_entropy", "token_cross_entropy")
 """The losses of models that output a logit for each class."""
@@ -34,8 +36,7 @@ READING = "reading the teacher"
 def require(settings: TrainingSettings, dataset: Dataset, student: Model) -> None:
     """Raise CheckpointError or UsageError if the teacher cannot teach this model on this data.
 
-    Reads no parameters. In a resumed run a mismatch of the data is only a warning, since the run
-    has learned from this teacher already.
+    Reads no parameters.
     """
     place = str(settings.teacher)
     subject = f"--teacher {place}"
@@ -53,14 +54,17 @@ def require(settings: TrainingSettings, dataset: Dataset, student: Model) -> Non
             f"{subject} has a model of your own; a teacher is one that --model names: "
             f"{', '.join(table.MODELS)}"
         )
-    try:
-        source_model.require_data(subject, meta, DataSpec.of(dataset))
-    except CheckpointError as error:
-        if not settings.origins.readable_resumed_meta():
-            raise
-        log.warn(
-            f"{error}. The resumed run continues with this teacher, which may teach wrong "
-            "answers. To avoid that, start a new run with a --teacher trained on these data."
+    unknown = source_model.require_data(subject, meta, DataSpec.of(dataset))
+    if settings.origins.readable_resumed_meta():
+        return
+    if unknown:  # a student cannot correct a teacher that gets its columns or classes mixed up
+        raise CheckpointError(
+            f"{unknown[0]}. In another order it would teach wrong answers. Give the data "
+            "in the teacher's form: with its names, or as arrays if it has none"
+        )
+    if dataset.context:
+        text.require_one_vocabulary(
+            [finding.find_file(checkpoint.path, text.FILE), data.tokenizer(settings)]
         )
 
 

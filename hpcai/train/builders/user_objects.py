@@ -8,11 +8,9 @@ function that can be found by its name.
 from __future__ import annotations
 
 import contextlib
-import dis
 import functools
 import importlib
 import importlib.util
-import inspect
 import math
 import os
 import re
@@ -26,8 +24,6 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import Communicator, votes
-from hpcai.common import log
-from hpcai.common.log import advisory
 from hpcai.common.text import counted, did_you_mean
 from hpcai.common.xp import Array, namespace, to_host, to_library
 from hpcai.data.dataset import Dataset
@@ -43,8 +39,9 @@ from hpcai.nn.external_model import (
     is_module,
     of_object,
 )
-from hpcai.nn.layers import Cache, Layer, Params, write_gradients
+from hpcai.nn.layers import Params
 from hpcai.nn.models import Model, caches, forward
+from hpcai.nn.own_layers import with_fresh_gradients
 from hpcai.ops.signature import is_array
 from hpcai.optim.optimizers import Optimizer
 from hpcai.train.options.own_name import NAME, short_name, value_of
@@ -79,7 +76,7 @@ def model(name: str, data: Dataset) -> Model:
         from hpcai.torch.fit import modules  # needs PyTorch, which the user's module has imported
 
         return modules.model(built)(data)
-    return of_object(flag, built)
+    return with_fresh_gradients(of_object(flag, built))
 
 
 def require_supported(model: Model, recompute: bool, dtype: str, device: str) -> Model:
@@ -125,6 +122,12 @@ def check_forward(
     target = to_library(target, xp)
     where = "" if xp is np else " on a GPU"
     for layer, cache in zip(model.layers, caches(model), strict=True):
+        if layer.parameters and layer.gradients is None:
+            raise UsageError(
+                f"--model {name}: expected a `gradients` function for the parameters of layer "
+                f"{layer.name!r}, got none; pass gradients= to nn.Layer, or for gradients of 0 "
+                "gradients=lambda *_: None"
+            )
         cache["moment"] = None  # no position in a training batch: the layer runs as in evaluation
         zeros = {
             key: xp.zeros(parameter.shape, np.float32)
@@ -143,7 +146,6 @@ def check_forward(
                 f"--model {name}: expected an array of {xp.__name__} from layer {layer.name!r}, "
                 f"got {_type_name(x)}"
             )
-        _warn_of_gradients(name, layer, zeros, cache, x)
     problem = (
         f"--model {name}: its loss does not take outputs of shape {x.shape[1:]} and targets of "
         f"{target.dtype} a sample"
@@ -151,58 +153,6 @@ def check_forward(
     call_or_refuse(problem + where, model.loss.evaluate, xp.empty_like(x), x, target, 1.0)
     if divided:
         _require_additive_loss(name, model, x, target, len(samples))
-
-
-UNWRITTEN = 1e30
-"""Stands in `grads` before a trial. No gradient of two samples is this large."""
-
-
-@advisory()
-def _warn_of_gradients(name: str, layer: Layer, params: Params, cache: Cache, y: Array) -> None:
-    """Warn if a layer does not overwrite the gradient of each of its parameters.
-
-    It is no refusal, since a layer may leave a parameter frozen on purpose.
-    """
-    if not params or getattr(layer.gradients, "__module__", "").startswith("hpcai."):
-        return
-    subject = f"--model {name}: layer {layer.name!r}"
-    if layer.gradients is None:
-        log.warn(
-            f"{subject} has parameters, but no `gradients` function, so they will not be trained. "
-            "Pass gradients= to nn.Layer."
-        )
-        return
-    if not _keeps_no_state(layer.gradients):  # a trial would change its later results
-        return
-    xp = namespace(y)
-    grads = {key: xp.full(array.shape, UNWRITTEN, np.float32) for key, array in params.items()}
-    with np.errstate(all="ignore"):
-        write_gradients(layer, params, grads, dict(cache), xp.ones_like(y))
-    for key, gradient in grads.items():
-        if (gradient == UNWRITTEN).any():  # adding a gradient does not change so large a number
-            log.warn(
-                f"{subject}: its `gradients` does not overwrite all of grads[{key!r}], which holds "
-                "an earlier step's values. A gradient that it returns is ignored, and += adds to "
-                f"those values, so the model will train wrongly. Write grads[{key!r}][...] = ..."
-            )
-
-
-def _keeps_no_state(function: Any) -> bool:
-    """Return whether a function surely uses only its arguments, numbers and array modules."""
-    if not inspect.isfunction(function):
-        return False
-    code = function.__code__
-    variables = inspect.getclosurevars(function)
-    used = [*variables.nonlocals.values(), *variables.globals.values()]
-    used += [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
-    are_constants = all(
-        isinstance(value, (int, float, str))
-        or (inspect.ismodule(value) and value.__name__ in ("numpy", "cupy", "math"))
-        for value in used
-    )
-    assigns = any(step.opname in ("STORE_GLOBAL", "STORE_DEREF") for step in dis.Bytecode(code))
-    has_inner_code = any(map(inspect.iscode, code.co_consts))  # whose variables were not examined
-    return are_constants and not (assigns or has_inner_code or "random" in code.co_names)
 
 
 def _require_additive_loss(

@@ -12,7 +12,7 @@ from hpcai.checkpoint.shards import ArrayRun
 from hpcai.common import cells
 from hpcai.common.xp import namespace
 from hpcai.run.state import Capture
-from hpcai.train.checkpoints import identity
+from hpcai.train.checkpoints import changed_inputs, identity
 from hpcai.train.history import Progress
 from hpcai.train.options import remarks
 from hpcai.train.replica import Replica
@@ -34,6 +34,9 @@ class ReplicaState:
         self._replica = replica
         self._progress = progress
         self._layouts: list[FlatLayout] = []
+        # A forward pass may leave private samples in the model.
+        is_sketched = settings.own_model and not settings.private and replica.mesh.world.rank == 0
+        self._first_sketches = changed_inputs.sketches(replica.full_model) if is_sketched else {}
 
     @functools.cached_property
     def _provenance(self) -> dict[str, Any]:
@@ -49,6 +52,12 @@ class ReplicaState:
         meta["mesh"] = replica.mesh.sizes._asdict()
         meta["ranks"] = world.size
         meta["counters"] = self._gather_by_layout(arrays.counters(replica))
+        if self._first_sketches:
+            meta["constants"] = {
+                name: sketch
+                for name, sketch in changed_inputs.sketches(replica.full_model).items()
+                if sketch == self._first_sketches.get(name)
+            }
         if replica.role.servers:
             meta["servers"] = replica.role.servers
         is_pruned = any(entry.name == "pruned" and entry.counter for entry in replica.persistent())

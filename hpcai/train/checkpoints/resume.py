@@ -16,7 +16,7 @@ from hpcai.parallel.stages import Cut
 from hpcai.run.folder import RUN_FILES
 from hpcai.run.job import Job
 from hpcai.train.buckets import OVERLAPPED_BUCKET_BYTES
-from hpcai.train.checkpoints import identity, initial_weights
+from hpcai.train.checkpoints import changed_inputs, identity, initial_weights
 from hpcai.train.history import Progress
 from hpcai.train.options import remarks
 from hpcai.train.replica import Replica, new_replica
@@ -157,6 +157,8 @@ def restored(replica: Replica, job: Job | None = None) -> Progress | None:
     restoring.restore(replica, state, layout_counters, named_counters)
     is_branch = comm.on_root(settings.origins.is_branch)
     replica.generators.restore(source, replica.mesh, layout_index, is_branch)
+    if constants := meta.get("constants"):
+        comm.on_root(lambda: changed_inputs.require_constants(constants, replica.full_model))
     if comm.rank == 0 and (saved := meta.get("unsaved")):
         unsaved.warn_of_changes(saved, unsaved.in_code(replica.full_model, "model", set()))
 

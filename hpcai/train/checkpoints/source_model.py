@@ -10,7 +10,6 @@ from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained import hub
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
 from hpcai.comm import READING, Communicator, WorkGroup
-from hpcai.common import log
 from hpcai.data.encoding.spec import DataSpec, require_match
 from hpcai.errors import CheckpointError, DataError
 from hpcai.nn.models import Model
@@ -85,17 +84,17 @@ def require_fit(path: str, checkpoint: CheckpointReader, full_model: Model) -> N
             )
 
 
-def require_data(where: str, meta: dict[str, Any], data: DataSpec, transfer: bool = False) -> None:
-    """Compare a checkpoint's model with the run's data by `require_match`, and print its warnings.
+def require_data(
+    where: str, meta: dict[str, Any], data: DataSpec, transfer: bool = False
+) -> list[str]:
+    """Compare a checkpoint's model with the run's data by `require_match`; return its warnings.
 
     Raises: CheckpointError.
     """
     try:
-        warnings = require_match(DataSpec.of_checkpoint(meta), data, where, transfer)
+        return require_match(DataSpec.of_checkpoint(meta), data, where, transfer)
     except DataError as error:
         raise CheckpointError(str(error)) from None
-    for warning in warnings:
-        log.warn(warning)
 
 
 def _describe(shapes: dict[str, tuple[int, ...]], name: str) -> str:

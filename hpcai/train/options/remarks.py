@@ -1,6 +1,7 @@
 """Remarks at the start of a run, on options that are idle, surprising or changed since a resume.
 
-A remark never ends a run. Combinations that do are in compatibility.py.
+An idle option is refused if the run would lack what it asks for. Combinations that cannot work are
+in compatibility.py.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from hpcai.common.option_migration import migrated_options
 from hpcai.common.options import flag
 from hpcai.common.text import counted
 from hpcai.data.sources import form_of, names_with_option
+from hpcai.errors import UsageError
 from hpcai.nn.table import LANGUAGE, MODELS, SPARSE
 from hpcai.ops.wire import FORMATS
 from hpcai.parallel.mesh import Sizes
@@ -35,6 +37,7 @@ from hpcai.train.options.compatibility import (
     value_text,
 )
 from hpcai.train.options.options import Options
+from hpcai.train.settings import TrainingSettings
 
 
 def _strategy_taking(option: str) -> Requirements:
@@ -99,6 +102,25 @@ EFFECTIVE_WITH: dict[str, Requirements] = {
 """Option -> the conditions under which it has an effect.
 
 Any other option always has one, or compatibility.py refuses it.
+"""
+
+REFUSED_IF_IDLE = (
+    "dropout",
+    "lr_decay_steps",
+    "lr_final",
+    "prune_importance",
+    "prune_begin",
+    "prune_end",
+    "prune_every",
+    "prune_ranking",
+    "prune_arrays",
+    "temperature",
+    "teacher_weight",
+    "robust_momentum",
+)
+"""The options whose user expects another training, such as with a regularization or a decay.
+
+The others size another model, or tune the speed or a check.
 """
 
 AFFECT_RESULTS = (
@@ -188,13 +210,33 @@ def at_start(
     return [line for line in lines if line]
 
 
+def require_effect(settings: TrainingSettings) -> None:
+    """Raise UsageError if a new run would not train as one of its options asks."""
+    for name, reason in _idle(settings, settings.axes):
+        if name in REFUSED_IF_IDLE:
+            raise UsageError(f"{reason}. Pass that too, or remove {flag(name)}")
+    if settings.lr_schedule in _DECAYING and settings.lr_final > settings.lr:
+        raise UsageError(
+            f"expected an --lr-final of at most --lr {settings.lr:g}, got {settings.lr_final:g}; "
+            "it is the last learning rate, not a factor. For a decay to a tenth, pass --lr-final "
+            f"{settings.lr / 10:g}"
+        )
+
+
 def without_effect(options: Options, axes: Sizes) -> list[str]:
-    """Return a line for each option that has no effect.
+    """Return a line for each option that has no effect."""
+    return [
+        f"{reason}. The option is ignored, so you can remove it."
+        for _, reason in _idle(options, axes)
+    ]
+
+
+def _idle(options: Options, axes: Sizes) -> Iterator[tuple[str, str]]:
+    """Yield the name of each option that has no effect, and the reason.
 
     Options at their default are skipped, since files list all options.
     """
     settings = vars(options) | axes._asdict()
-    lines = []
     if options.compress != "none":
         settings["zero"] = 0  # compressed gradients are all-reduced in full, also with --zero 1
     for field in dataclasses.fields(options):
@@ -207,11 +249,7 @@ def without_effect(options: Options, axes: Sizes) -> list[str]:
             expected = " and ".join(
                 format_option(name, allowed(values).words) for name, values in conditions.items()
             )
-            lines.append(
-                f"{flag(field.name)} does nothing with {actual}; it is for {expected}. The option "
-                "is ignored, so you can remove it."
-            )
-    return lines
+            yield field.name, f"{flag(field.name)} does nothing with {actual}; it is for {expected}"
 
 
 def _algorithm_of_codec(options: Options, axes: Sizes) -> Iterator[str]:
@@ -317,12 +355,6 @@ def _surprises(
             f"--lr-decay-steps {options.lr_decay_steps} is longer than the run of {run_length}, so "
             "--lr-schedule wsd lowers the learning rate without first holding it constant. Try "
             f"--lr-decay-steps {max(1, total // 5)}"
-        )
-    if options.lr_schedule in _DECAYING and options.lr and options.lr_final > options.lr:
-        yield (
-            f"--lr-final {options.lr_final:g} is above --lr {options.lr:g}, so the learning rate "
-            "rises instead of decaying. --lr-final is the last learning rate, not a factor. For a "
-            f"decay to a tenth, pass --lr-final {options.lr / 10:g}"
         )
     if options.compress != "none" and options.compress_warmup_steps >= total:
         yield (

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from hpcai.common import log
 from hpcai.data import augment
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding.spec import DataSpec
@@ -15,7 +16,7 @@ from hpcai.nn.split import UNSPLIT
 from hpcai.nn.table import LANGUAGE, ModelSpec
 from hpcai.parallel import schedules, stages
 from hpcai.train.builders import decay, device, own_codec, parts, user_objects
-from hpcai.train.options import compatibility, own_name, rank_limits
+from hpcai.train.options import compatibility, own_name, rank_limits, remarks
 from hpcai.train.settings import TrainingSettings
 
 
@@ -64,16 +65,16 @@ def require_data(settings: TrainingSettings, dataset: Dataset) -> None:
         parts.build_model(settings, dataset, UNSPLIT._replace(parts=tp))  # only for its errors
     if settings.device != "auto":
         require_own_objects(settings, dataset, settings.device)
-    if settings.weights and not dataset.context and not settings.origins.readable_resumed_meta():
+    resumes = bool(settings.origins.readable_resumed_meta())
+    if not resumes:
+        remarks.require_effect(settings)
+    if settings.weights and not dataset.context and not resumes:  # else it has its own parameters
         from hpcai.train.checkpoints import source_model
 
-        # a resumed run has its own parameters
-        source_model.require_data(
-            f"--weights {settings.weights}",
-            settings.origins.readable_parent_meta(),
-            DataSpec.of(dataset),
-            transfer=True,
-        )
+        where = f"--weights {settings.weights}"
+        meta = settings.origins.readable_parent_meta()
+        for warning in source_model.require_data(where, meta, DataSpec.of(dataset), transfer=True):
+            log.warn(warning)
     if settings.lora_rank:
         from hpcai.train.builders import base_model
 

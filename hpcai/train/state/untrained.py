@@ -23,6 +23,7 @@ from hpcai.comm import Communicator
 from hpcai.common import log
 from hpcai.common.text import name_list
 from hpcai.common.xp import Array
+from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn.untrained import (
     LOSS,
     NO_STATE,
@@ -109,13 +110,11 @@ class UntrainedState:
         found.update(
             name for name, ranks in ranks_by_name.items() if not self._may_be_damage(name, ranks)
         )
-        newly_found = sorted(found - self.changing)
-        if self._settings.private and self._dp.rank == 0 and newly_found:
-            log.warn(
-                f"the model writes {name_list(newly_found)} during training. No noise protects "
-                "such buffers, so with --private checkpoints lack them, and a loaded model may "
-                "predict differently. Use layers without running statistics, such as GroupNorm "
-                "instead of BatchNorm."
+        if self._settings.private and found:
+            raise UsageError(
+                f"--private: expected buffers that stay constant, but the model writes "
+                f"{name_list(sorted(found))}, which no noise protects. Use layers without running "
+                "statistics, such as GroupNorm instead of BatchNorm"
             )
         self.changing |= found
 
@@ -201,15 +200,14 @@ class UntrainedState:
 
     def to_save(self) -> dict[str, Array]:
         """Return the model's state for a checkpoint."""
-        left_out = self.changing if self._settings.private else set()
-        return self.access.read(set(self.access.names()) - left_out)
+        return self.access.read(self.access.names())
 
     def read(self, checkpoint: CheckpointReader, resumes: bool) -> dict[str, Array]:
         """Return the values to take from a checkpoint, on rank 0, and warn of the others.
 
         Args:
             resumes: False for --weights.
-        Raises: CheckpointError if the checkpoint is damaged.
+        Raises: CheckpointError if the checkpoint is damaged, or its values have other names.
         """
         from hpcai.checkpoint import bundle
 
@@ -225,20 +223,20 @@ class UntrainedState:
         if not resumes:
             for name in reconfigured_names(self.access, loaded):
                 del loaded[name]
-        missing = [name for name in present if name not in loaded]
-        if missing:
-            log.warn(
-                f"{checkpoint.path} does not match the model in {name_list(missing)}. These "
-                "buffers or frozen parameters are not loaded and keep their initial values, so "
-                "results may differ from the saved model's. Unless you changed the model on "
-                "purpose, use the code that wrote the checkpoint."
-            )
         unexpected = [name for name in stored if name not in names]
-        if unexpected:
+        transient = self.access.transient()
+        absent = [name for name in present if name not in stored and name not in transient]
+        # Either alone is no fault: a forward pass may register a buffer, and a program may add one.
+        if unexpected and absent:
+            raise CheckpointError(
+                f"expected {name_list(absent)} in {checkpoint.path}, got {name_list(unexpected)}; "
+                "give the model's buffers and frozen parameters the names that they had"
+            )
+        if unmatched := [name for name in stored | present if name not in loaded]:
             log.warn(
-                f"{checkpoint.path} has {name_list(unexpected)}, which the model lacks. These "
-                "values are not loaded, so results may differ from the saved model's. Unless you "
-                "changed the model on purpose, use the code that wrote the checkpoint."
+                f"{checkpoint.path} does not match the model in {name_list(unmatched)}. These "
+                "buffers or frozen parameters are not loaded, so results may differ from the saved "
+                "model's. Unless you changed the model on purpose, use the code that wrote it."
             )
         return loaded
 
@@ -263,7 +261,7 @@ class UntrainedState:
 
         Collective.
         """
-        if not self.changing or self._dp.size == 1 or self._settings.private:
+        if not self.changing or self._dp.size == 1:
             return
         local = self.access.read(self.changing)
         shared = self._medians(local) if self._settings.robust else self._from_source(self.changing)

@@ -1,9 +1,12 @@
 """A resume names the values that no checkpoint holds, if they differ."""
 
+from functools import partial
+
 import numpy as np
 import pytest
 
 import hpcai
+from hpcai.errors import CheckpointError
 
 X = np.random.default_rng(0).normal(size=(40, 4)).astype(np.float32)
 
@@ -87,4 +90,25 @@ def test_only_changed_values_are_named(train, build, names, tmp_path, capfd):
     first = build(0)
     hpcai.run_threads(1, lambda comm: train(first, str(tmp_path), 1, comm))
     assert "values now differ" not in start(seed=0, steps=2)
+    if train is fit:
+        with pytest.raises(CheckpointError, match=f"trained with other values of {names}, which"):
+            start(seed=1, steps=3)
+        return
     assert start(seed=1, steps=3).count(f"holds {names}, and the values now differ") == 1
+
+
+def test_fit_resumes_with_another_cache_and_a_rounded_constant(tmp_path):
+    def model(rounding):
+        matrix = matrix_of(0) * (1 + rounding)
+        scratch = np.random.default_rng().random((4, 1))
+
+        def loss_and_gradients(p, x, target):
+            scratch[...] = matrix @ p["w"]
+            error = x @ scratch - target.reshape(-1, 1)
+            return np.mean(error**2), {"w": 2 * (x @ matrix).T @ error / len(x)}
+
+        return hpcai.nn.external({"w": np.ones((4, 1))}, loss_and_gradients)
+
+    for steps, rounding in ((1, 0), (2, 1e-6)):
+        hpcai.run_threads(1, partial(fit, model(rounding), str(tmp_path), steps))
+    assert hpcai.load(tmp_path).step == 2

@@ -123,7 +123,7 @@ def test_each_environment_is_closed_once_when_it_is_replaced_or_all_are_closed()
 
 
 @pytest.mark.parametrize("name", ["CartPole-v1", "Pendulum-v1"])
-def test_ranks_sample_the_same_actions_or_fill_in_only_their_own(name, capsys):
+def test_ranks_sample_the_same_actions_or_fill_in_only_their_own(name):
     def program(comm):
         envs = rl.Environments(name, 8, comm)
         alone = gymnasium.make_vec(name, 8, "sync")
@@ -134,14 +134,14 @@ def test_ranks_sample_the_same_actions_or_fill_in_only_their_own(name, capsys):
             envs.step(actions[comm.rank :])
         is_own = np.isin(range(8), envs.local)
         with_none = [action if own else None for action, own in zip(actions, is_own, strict=True)]
-        with_zeros = np.zeros_like(actions)
-        with_zeros[is_own] = actions[is_own]
-        for given in (actions, with_none, with_zeros):
+        for given in (actions, with_none):
             assert data_equivalence(envs.step(given), alone.step(actions), exact=True)
-        observations, _ = envs.reset(options={"reset_mask": is_own})
-        np.testing.assert_array_equal(observations, alone.reset()[0])
+        other = np.full_like(actions, comm.rank)
+        with pytest.raises(UsageError, match="expected the same actions on all ranks"):
+            envs.step(other)
+        with pytest.raises(UsageError, match="expected the same reset_mask on all ranks"):
+            envs.reset(options={"reset_mask": is_own})
+        other = envs.comm.broadcast_object(other)
+        assert data_equivalence(envs.step(other), alone.step(other), exact=True)
 
     threads.run(2, program)
-    of_actions, of_mask = capsys.readouterr().err.splitlines()
-    assert "different actions" in of_actions
-    assert "different reset_mask" in of_mask

@@ -9,7 +9,7 @@ from gymnasium.spaces import Box, Dict, Discrete, Tuple
 from hpcai import nn, rl
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.tools.rl import checkpoints
+from hpcai.tools.rl import checkpoints, fixed
 from tests.support.rl.state import ALGORITHMS, PAIR, Anything, train
 
 pytestmark = pytest.mark.parametrize("algorithm", ALGORITHMS)
@@ -108,8 +108,8 @@ def test_a_checkpoint_without_spaces_loads_and_resumes(algorithm, tmp_path, monk
     np.testing.assert_equal(action(rl.load(tmp_path, env), spaces), action(trained, spaces))
     assert not capsys.readouterr().err
     env.has_default_bounds = True  # as a solver without an action_space has
-    rl.load(tmp_path, env)
-    assert "lacks the bounds of actions" in capsys.readouterr().err
+    with pytest.raises(CheckpointError, match="expected the bounds of actions"):
+        rl.load(tmp_path, env)
     assert train(algorithm, spaces, 2, run_dir=tmp_path, resume="auto").iterations == 2
 
 
@@ -154,7 +154,7 @@ def test_buffers_and_frozen_parameters_are_state(algorithm, tmp_path):
         rl.load(tmp_path / "one", Anything(spaces), **others)
 
 
-def test_fixed_arrays_have_each_tensor_once_in_f32_and_other_state_is_named(algorithm, capsys):
+def test_fixed_arrays_have_each_tensor_once_in_f32_and_all_other_state(algorithm, tmp_path):
     torch = pytest.importorskip("torch")
 
     class Network(torch.nn.Linear):
@@ -165,26 +165,35 @@ def test_fixed_arrays_have_each_tensor_once_in_f32_and_other_state_is_named(algo
             self.register_buffer("long", torch.tensor(0.1, dtype=torch.float64))
             self.register_buffer("count", torch.tensor(256 + number, dtype=torch.int16))
             self.register_buffer("unset", None)
+            self.register_buffer("sparse", torch.eye(2)[:number].to_sparse())
+            self.extra = "x" * 100 * number
 
         def get_extra_state(self):
-            return {}
+            return self.extra
 
         def set_extra_state(self, state):
-            pass
+            self.extra = state
 
     modules = [Network(1), Network(2)]
-    agents = threads.run(
-        2, lambda comm: train(algorithm, (PAIR, HEAT), comm=comm, policy=modules[comm.rank])
-    )
+
+    def program(comm):
+        policy = modules[comm.rank]
+        return train(algorithm, (PAIR, HEAT), comm=comm, policy=policy, run_dir=tmp_path)
+
+    agents = threads.run(2, program)
     expected = {
         "policy.short": [1.5, 1.5],
         "policy.long": [np.float32(0.1)],
         "policy.count": [1, 1],
     }
-    assert {name: array.tolist() for name, array in agents[1].fixed_arrays().items()} == expected
+    arrays = agents[1].fixed_arrays()
+    assert {name: arrays[name].tolist() for name in fixed.sizes(arrays)} == expected
     assert (modules[1].tied.tolist(), modules[1].long.item(), modules[1].count.item()) == (
         [[1.5, 1.5]],
         0.1,
         257,
     )
-    assert capsys.readouterr().err.count("ranks do not share") == 1
+    loaded = Network(2)
+    rl.load(tmp_path, Anything((PAIR, HEAT)), policy=loaded)
+    for module in (modules[1], loaded):
+        assert (module.extra, module.sparse.to_dense().tolist()) == ("x" * 100, [[1, 0]])

@@ -130,12 +130,21 @@ def test_a_start_inherits_nothing_or_names_what_has_changed(monkeypatch, capsys,
 
 
 @pytest.mark.parametrize("weights", ["./model", "copy", "./mistyped"])
-def test_a_resume_names_weights_in_another_place(monkeypatch, capsys, weights):
+def test_a_resume_takes_moved_weights_and_names_missing_ones(monkeypatch, capsys, weights):
     die(monkeypatch, "after-a-checkpoint")
     shutil.copytree("model", "copy")
     capsys.readouterr()
     train("run", weights=weights, steps=4)
-    assert capsys.readouterr().err.count("start anew") == (weights != "./model")
+    assert capsys.readouterr().err.count("start anew") == (weights == "./mistyped")
+
+
+def test_a_resume_refuses_another_tokenizer_and_keeps_its_own():
+    train("run")
+    write_model("other", [*WORDS[:2], WORDS[3], WORDS[2], *WORDS[4:]])  # which the data lack
+    with pytest.raises(CheckpointError, match="leave --tokenizer out"):
+        train("run", tokenizer="other", steps=4)
+    assert Path("run/tokenizer.json").read_bytes() != Path("other/tokenizer.json").read_bytes()
+    train("run", steps=4)
 
 
 def test_a_resume_takes_the_tokenizer_beside_its_checkpoints(monkeypatch):

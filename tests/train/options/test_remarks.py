@@ -373,12 +373,27 @@ def test_effective_options_and_defaults_get_no_remark(tmp_path, capsys):
     )
 
 
+@pytest.mark.parametrize(
+    "flags, message",
+    [
+        ("--dropout 0.5", "--dropout does nothing with --model mlp.* or remove --dropout"),
+        ("--lr-final 1e-5", "it is for --lr-schedule cosine or wsd"),
+        ("--prune-end 1", "it is for --prune FRACTION"),
+        ("--lr-schedule cosine --lr-final 0.1", "For a decay to a tenth, pass --lr-final 0.0001"),
+    ],
+)
+def test_a_new_run_refuses_an_option_that_it_would_not_follow(tmp_path, capsys, flags, message):
+    with pytest.raises(UsageError, match=message):
+        remarks_of_run(capsys, tmp_path, "--steps", 2, *flags.split())
+    assert not (tmp_path / "run").exists()
+
+
 def test_a_run_says_which_options_do_nothing(tmp_path, capsys):
     lines = remarks_of_run(
-        capsys, tmp_path, "--steps", 1, "--dropout", 0.5, "--pipeline-schedule", "gpipe"
+        capsys, tmp_path, "--steps", 1, "--blocks", 2, "--pipeline-schedule", "gpipe"
     )
     assert lines == [
-        "hpcai: --dropout does nothing with --model mlp; it is for --model resnet, gpt or llama. "
+        "hpcai: --blocks does nothing with --model mlp; it is for --model resnet. "
         "The option is ignored, so you can remove it.",
         "hpcai: --pipeline-schedule does nothing with --mesh pp=1; it is for --mesh pp=2 or more. "
         "The option is ignored, so you can remove it.",

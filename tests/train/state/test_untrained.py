@@ -285,16 +285,15 @@ def test_a_changing_value_is_rank_0s_and_a_flip_between_steps_is_damage():
     assert hpcai.run_threads(2, program) == [([1, 1], ["fixed"]), ([1, 1], ["mean"])]
 
 
-def test_a_private_run_saves_no_value_that_the_model_writes(capsys):
+def test_a_private_run_refuses_a_value_that_the_model_writes():
     def program(comm):
         values = {"mean": np.zeros(2), "fixed": np.zeros(2)}
         state = state_of(values, comm, private=True)
-        values["mean"] += 1
-        state.after_step()
-        return list(state.to_save())
+        values["mean"] += comm.rank
+        with pytest.raises(hpcai.UsageError, match="writes mean, which no noise protects"):
+            state.after_step()
 
-    assert hpcai.run_threads(1, program) == [["fixed"]]
-    assert "the model writes mean during training. No noise protects" in capsys.readouterr().err
+    hpcai.run_threads(2, program)
 
 
 def test_values_that_only_the_model_or_only_the_checkpoint_has_are_named(tmp_path, capsys):
@@ -304,11 +303,17 @@ def test_values_that_only_the_model_or_only_the_checkpoint_has_are_named(tmp_pat
     path = weights.write(
         stored._replace(untrained={"both": np.ones(2), "old": np.ones(2)}), tmp_path / "copy"
     )
-    values = {"both": np.zeros(2), "new": np.zeros(2)}
-    (taken,) = hpcai.run_threads(
-        1, lambda comm: state_of(values, comm).read(finding.newest(path), resumes=True)
-    )
-    assert {name: array.tolist() for name, array in taken.items()} == {"both": [1, 1]}
-    warnings = capsys.readouterr().err
-    assert "the model in new. These buffers or frozen parameters are not loaded" in warnings
-    assert "has old, which the model lacks" in warnings
+
+    def read(*names):
+        values = {name: np.zeros(2) for name in names}
+        (taken,) = hpcai.run_threads(
+            1, lambda comm: state_of(values, comm).read(finding.newest(path), resumes=True)
+        )
+        return {name: array.tolist() for name, array in taken.items()}
+
+    assert read("both") == {"both": [1, 1]}
+    assert "the model in old. These buffers" in capsys.readouterr().err
+    assert read("both", "old", "new") == {"both": [1, 1], "old": [1, 1]}
+    assert "the model in new. These buffers" in capsys.readouterr().err
+    with pytest.raises(hpcai.errors.CheckpointError, match="expected new in .*, got old"):
+        read("both", "new")
