@@ -58,6 +58,8 @@ def finalize(settings: TrainingSettings, dataset: Dataset, comm: Communicator) -
     comm.on_root(settings.origins.refresh)
     comm.on_root(lambda: outputs.require_writable(settings, dataset))
     settings = with_kept_zeros(settings, comm)
+    if settings.keep_best is None:  # a resumed run would remove its best checkpoint
+        settings = settings.replace(keep_best=comm.on_root(lambda: _kept_metric(settings)))
     memory_check.require(settings, dataset, comm)
     if settings.weights:
         from hpcai.train.checkpoints import source_model
@@ -67,6 +69,13 @@ def finalize(settings: TrainingSettings, dataset: Dataset, comm: Communicator) -
     # The first call is slow, and should not fall into a step.
     comm.on_root(lambda: provenance.for_options(settings))
     return settings
+
+
+def _kept_metric(settings: TrainingSettings) -> str | None:
+    """Return the resumed run's --keep-best; None if it has kept no best checkpoint."""
+    meta = settings.origins.readable_resumed_meta()
+    best = meta["progress"].get("best") if meta.get("keeps_best") else None
+    return best and best["metric"]
 
 
 def with_kept_zeros(settings: TrainingSettings, comm: Communicator) -> TrainingSettings:
