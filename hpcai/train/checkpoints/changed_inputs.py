@@ -115,7 +115,7 @@ def _name_unused_files(settings: TrainingSettings, stored: Mapping[str, bytes]) 
     # Token files are tokenized already, so no setting or template matters.
     names = files.keys() & {FILE} if sources.uses_loader(settings.data) else files
     changed = [name for name in names if files[name] != stored.get(name)]
-    if changed and FILE in stored:
+    if changed and FILE in stored and FILE in files:
         log.notice(
             f"the tokenizer has changed in {name_list(changed)} since this run began. The run "
             f"ignores these, and keeps its copy. {TO_START_ANEW}"
