@@ -34,7 +34,6 @@ UNREACHED = {
     "report",  # of a straggler, at the exit of `hpcai torch`
     "program_warnings",  # of `hpcai submit`
     *("_hear", "_poll_others", "_look_from_outside", "_cure_for_no_gpu"),  # of `hpcai torch`
-    "_warn_of_gradients",  # needs a layer of the user's
     "_note_missing_gpus",  # needs a GPU
     *("warn_unless_loadable", "about_training"),  # need Lightning, and the next ones transformers
     *("_collect", "of_unsaved_tensors", "reshuffles", "random_states", "loader_has_drawn"),
