@@ -139,7 +139,7 @@ def with_all_targets(y: Any, encoding: Mapping[str, Any]) -> Any:
 
 
 def with_all_inputs(x: Any, encoding: Mapping[str, Any]) -> Any:
-    """Return named arrays as one, in the model's order. Warn if that order may be a surprise.
+    """Return named arrays as one, in the model's order. Raises: DataError.
 
     An object of xarray is read as its file would be.
     """
@@ -161,10 +161,8 @@ def with_all_inputs(x: Any, encoding: Mapping[str, Any]) -> Any:
     names = DataSpec.parse(encoding).inputs if encoding.get("files", {}).get("sorted") else []
     names = fields or names
     if names[1:] and not is_frame(as_frame(x)):
-        warnings.warn(
-            f"the last dimension of x is assumed to hold {name_list(names)}, in this order. Any "
-            "other order gives wrong predictions. To match the variables by name, pass a dict of "
-            "arrays.",
-            stacklevel=4,
+        raise DataError(
+            f"x: expected the variables {name_list(names)} by name, got one array, whose order is "
+            "unknown; pass a dict with an array for each"
         )
     return x

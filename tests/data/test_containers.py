@@ -157,8 +157,8 @@ def test_named_fields_are_channels():
     assert r2(HEAT[:, ::-1], columns["prediction_t"]) > 0.95
     by_name = trained.predict({"wind": 1e-9 * PRESSURE, "heat": HEAT})
     assert_alike(by_name[..., 1], columns["prediction_p"])
-    with pytest.warns(UserWarning, match="is assumed to hold heat, wind, in this order"):
-        assert_alike(trained.predict(np.stack([HEAT, 1e-9 * PRESSURE], -1)), by_name)
+    with pytest.raises(DataError, match="expected the variables heat, wind by name"):
+        trained.predict(np.stack([HEAT, 1e-9 * PRESSURE], -1))
     Path("data/spare.npy").unlink()
     tested = predict("data", rows="test").summary
     assert tested["test_loss"] == pytest.approx(trained.summary["test_loss"], rel=1e-4)
