@@ -254,8 +254,8 @@ def fit_columns(name: str, frame: Mapping[str, Array], options: DataOptions) -> 
     """Fit the kinds, scales and categories as `_table_dataset` does, with all rows for training.
 
     Args:
-        frame: numpy columns, each (rows,), without the label. A column of objects that cannot be
-            read is left out, unless the options give its kind.
+        frame: numpy columns, each (rows,), without the label. A column of bytes or lists is left
+            out, unless the options give its kind.
 
     Raises: DataError.
     """
@@ -264,22 +264,12 @@ def fit_columns(name: str, frame: Mapping[str, Array], options: DataOptions) -> 
     options = options._replace(label=(), group=None, time=None, weight=None, hash_bits=0)
     roles = find_roles(table, options)
     options = _with_saved_missing_values(options, roles)
-    objects = {
-        column: array
-        for column, array in zip(table.names, arrays.values(), strict=True)
-        if array.dtype == object
-    }
-    for column, array in objects.items():
-        if any(isinstance(cell, (bytes, list, np.ndarray)) for cell in array):
+    for column, array in zip(table.names, arrays.values(), strict=True):
+        is_object = array.dtype == object
+        if is_object and any(isinstance(cell, (bytes, list, np.ndarray)) for cell in array):
             roles.kinds.setdefault(column, ("ignore", "neither numbers nor texts"))
     read_names = {*filter(roles.is_read, table.names)}
     full = columns.read_columns(table, read_names, column_guesser(table, roles, options))
-    for column, entry in full.guesses.items():
-        if entry.problem and column in objects and column not in roles.kinds:
-            full.guesses[column] = Guess(
-                "ignore", "unreadable cells", warning=f"it is left out: {entry.problem.text}"
-            )
-            full.values.pop(column, None)
     converted, problems = convert_columns(table, full, roles, options)
     if problems:
         raise guess.combined_error(name, problems, {}, options)
