@@ -108,12 +108,12 @@ def _tables_at(path: Path, like: dict[str, Any] | None) -> tuple[dict[str, list[
     from hpcai.data.loading.listing import files_by_split, listing_like
 
     suffixes = [suffix + codec for suffix in SOURCES["csv:PATH"].suffixes for codec in _CODECS]
-    found, warnings = files_by_split(str(path), suffixes, listing_like(like))
-    if not found:  # beside other tables, such files are notes and logs
-        found, warnings = files_by_split(str(path), [".txt", ".out"], listing_like(like))
-    if not found:
-        raise DataError(f"{path}: expected a table or a folder of tables, got a folder without any")
-    return {split: [*map(Path, paths)] for split, paths in found.items()}, warnings
+    # Beside other tables, .txt and .out are notes and logs. A pattern may name any file.
+    for endings in suffixes, [".txt", ".out"], [".xvg" if path.is_dir() else ""]:
+        found, warnings = files_by_split(str(path), endings, listing_like(like))
+        if found:
+            return {split: [*map(Path, paths)] for split, paths in found.items()}, warnings
+    raise DataError(f"{path}: expected a table or a folder of tables, got a folder without any")
 
 
 def _read_npz(path: Path) -> Any:

@@ -254,8 +254,8 @@ def as_number(
         if len(rows):
             example = f"{cells.cell_at(column, int(rows[0]))!r} is {read.values[rows[0]]:.12g}"
             reason = f"{reason}; {example}" if reason else example
-    problem = decimal_problem(name, mark)
-    return Guess("number", reason, read.notation, is_settled=not problem, problem=problem)
+    doubt = decimal_problem(name, mark)
+    return Guess("number", reason, read.notation, is_settled=not doubt, problem=doubt)
 
 
 def _invalid_cells_problem(name: str, column: Cells, invalid: Array, expected: str) -> Problem:

@@ -334,7 +334,7 @@ def require_one_header(table: str, block: RowBlock, names: Sequence[str]) -> Non
     is_beside_number = np.roll(has_number, 1) | np.roll(has_number, -1)
     has_only_names = np.logical_and.reduce([cells.is_among(part, names) for part in block.columns])
     for number in np.flatnonzero(is_candidate & ~has_number & (is_beside_number | has_only_names)):
-        row = names_in([cells.cell_at(column, number) for column in block.columns], names)
+        row = names_in([cells.cell_at(column, int(number)) for column in block.columns], names)
         are_names = len({*row}) == len(row) and not any(map(cells.is_missing, row[1:]))
         if are_names and is_other_header(row, names):
             raise second_header_error(f"{table} {block.locate(int(number))}", row, names)

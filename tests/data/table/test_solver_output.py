@@ -111,7 +111,7 @@ def test_values_and_names_with_the_mark_are_kept(path, name, values, delimiter):
     assert name in [column["name"] for column in data.encoding["columns"]]
 
 
-@pytest.mark.parametrize("suffix", ["dat", "txt"])
+@pytest.mark.parametrize("suffix", ["dat", "txt", "xvg"])
 def test_a_folder_has_a_file_for_each_case(tmp_path, suffix):
     (folder := tmp_path / "cases").mkdir()
     for case, part in enumerate(np.split(ROWS, [1, 3, 20])):
@@ -176,6 +176,14 @@ def test_plumeds_colvar_with_restarts(path):
         np.savetxt(file, ROWS, header="FIELDS a b c", comments="#! ")
     with pytest.raises(DataError, match="line 49: .* second header with a, b, c"):
         load(path)
+
+
+def test_a_pattern_joins_colvar_files_by_their_fields(tmp_path):
+    for walker, part in enumerate(np.split(ROWS, 2)):
+        order = np.roll(range(3), walker)
+        header = "FIELDS " + " ".join(np.take(NAMES, order))
+        np.savetxt(tmp_path / f"COLVAR.{walker}", part[:, order], header=header, comments="#! ")
+    check(tmp_path / "COLVAR.*")
 
 
 XVG = '# gmx energy\n@    title "E"\n@    xaxis  label "Time (ps)"\n@    yaxis  label "RMSD (nm)"\n'
