@@ -26,7 +26,7 @@ DIGESTED_VALUES = 64
 DIGESTED_ELEMENTS = 4096
 """A digest reads so many values of a batch, and about so many elements of each array.
 
-It only serves a warning, so a sample will do: another batch differs almost everywhere.
+A sample will do: another batch differs almost everywhere.
 """
 
 MAX_KEPT_VALUES = 100_000

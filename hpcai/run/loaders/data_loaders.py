@@ -19,7 +19,7 @@ import pickle
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sized
 from functools import partial
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -32,6 +32,7 @@ from hpcai.common.log import advisory
 from hpcai.common.text import counted
 from hpcai.errors import DataError, UsageError
 from hpcai.run.job import Job
+from hpcai.run.loaders import batch_contents
 from hpcai.run.loaders.feeds import BatchFeed, EpochBatches, LoaderFeed, SeekingFeed
 from hpcai.run.loaders.loader_parts import generators_of, is_data_loader, loaders_within, set_epoch
 from hpcai.run.loaders.replayed_feeds import PreparedFeed, ReplayFeed
@@ -43,7 +44,7 @@ from hpcai.run.tracked.recovering import loader_within
 from hpcai.run.tracked.tree import digest_of_text
 
 ShareTask = tuple[tuple[int, ...], list[Any]]
-"""The seeds and the indices of a rank's share of a batch."""
+"""The seeds and the indices of a rank's share of a batch. No seeds: the ranks compare it."""
 
 DRAWN_AT_ONCE = 256
 """The batches that a sampler draws under one seed. Its epoch may be too long to list."""
@@ -51,7 +52,12 @@ DRAWN_AT_ONCE = 256
 COMPARED_SAMPLES = 9
 """The samples, from all over a data set, by which the ranks compare their data."""
 
+MAX_PARTS = 10_000
+MAX_MEMBERS = 32
+"""Bound the walk through a data set, and through each list or dict within it."""
+
 TORCH_DATA = "torch.utils.data"
+SUBSET = (TORCH_DATA, "Subset")
 PREPARED_LOADER = ("accelerate.data_loader", "DataLoaderStateMixin")
 
 _ITEMS = (int, float, str, os.PathLike, np.generic)
@@ -147,6 +153,8 @@ class SampledFeed(SeekingFeed):
     `_loading`, has the same options for workers, and loads the shares that this feed asks for.
     """
 
+    _is_in_doubt = False  # whether nothing shows that the ranks have the same data
+
     def __init__(self, loader: Any, job: Job, start: tuple[int, int]):
         super().__init__(loader, job)
         comm = job.comm
@@ -232,9 +240,9 @@ class SampledFeed(SeekingFeed):
         super().begin_epoch(epoch)
 
     def is_shared(self, comm: Communicator, compares_samples: bool, was_shared: bool) -> bool:
-        """Return whether the ranks' data look alike, with a warning if that is in doubt.
+        """Return whether the ranks' data look alike, and note if that is in doubt. Collective.
 
-        Dividing data that the program has divided already would silently skip samples. Collective.
+        Dividing data that the program has divided already would silently skip samples.
 
         Args:
             compares_samples: False if the program has declared the data as shared.
@@ -249,7 +257,7 @@ class SampledFeed(SeekingFeed):
             return True
         # The workers load them, as in training. Loading twice reveals values that are random.
         indices = np.linspace(0, count - 1, COMPARED_SAMPLES, dtype=int).tolist()
-        self._tasks.pending = iter([((index,), [index]) for index in indices * 2])
+        self._tasks.pending = iter([((), [index]) for index in indices * 2])
         try:
             loaded = list(map(_values_in, self._loading))
         except Exception:  # of the program's data set, which may take other keys
@@ -264,20 +272,27 @@ class SampledFeed(SeekingFeed):
         # Values that are random, or the same in all samples, cannot show a difference. A
         # DistributedSampler removes the doubt, since it presumes one data set on all ranks.
         is_in_doubt = len(everywhere) < len(fields) or len(set(loaded)) < 2
-        if votes.any_true(comm, is_in_doubt) and not self._is_distributed:
-            # Random transforms hide the samples, but not the arrays from which they are made.
-            if not was_shared and _differs(comm, _first_items(self.loader.dataset)):
-                return False
-            self._warn(
-                "Cannot tell whether all ranks load the same dataset, so hpcai assumes it and "
-                "splits each batch among them. If they do, all is well: give data='shared' to "
-                "run.batches() or run.evaluate() to confirm it. If each rank has its own dataset, "
-                "samples are being skipped: give data='own'."
-            )
+        if was_shared or not votes.any_true(comm, is_in_doubt) or self._is_distributed:
+            return True
+        # Random transforms hide the samples, but not the arrays from which they are made.
+        if _differs(comm, _first_items(self.loader.dataset)):
+            return False
+        held = _digests_of_held_samples(self.loader.dataset)
+        self._is_in_doubt = _differs(comm, held) or not held
         return True
 
-    @advisory()
     def check_resumable(self, is_tracked: bool) -> None:
+        """Refuse data that may be each rank's own, since dividing those would skip samples."""
+        if self._is_in_doubt:
+            raise UsageError(
+                "batches expected data='shared' or data='own', got neither, and the samples are "
+                "too random or too alike to show whether all ranks have the same dataset; give "
+                "data='shared' if they have, or data='own' if each rank has its own"
+            )
+        self._warn_of_losses()
+
+    @advisory()
+    def _warn_of_losses(self) -> None:
         """Warn of a data set with a state, and of arguments that are not obeyed."""
         dataset = self.loader.dataset
         if hasattr(dataset, "state_dict") or any(map(generators.type_of, _attributes(dataset))):
@@ -310,6 +325,8 @@ class SampledFeed(SeekingFeed):
 
         FSDP's forward pass is collective, so all ranks need equally many batches.
         """
+        if self._is_in_doubt:  # the mean over all batches of all ranks is right in either case
+            return super().whole_epoch()
         if self._is_distributed and self._sampler.drop_last:
             self._warn(
                 "run.evaluate() ignores the sampler's drop_last=True and takes each sample once, "
@@ -456,7 +473,9 @@ class _Shares:
 
     def __getitem__(self, task: ShareTask) -> Any:
         seeds, indices = task
-        with generators.seeded(*seeds):
+        # Samples are comparable only if the data set's own generators draw alike on all ranks too.
+        own = [] if seeds else filter(generators.type_of, _parts_of([self._dataset, self._collate]))
+        with generators.seeded(*(seeds or indices), others=own):
             if not indices:
                 # An epoch has fewer samples than ranks. A `collate_fn` may fail on an empty list.
                 return empty_batch(self._collate([self._dataset[0]]))
@@ -543,6 +562,44 @@ def _first_items(value: Any, depth: int = 5) -> Any:
     return None
 
 
+def _parts_of(value: Any) -> list[Any]:
+    """Return a data set and what it holds, such as inner data sets, transforms and arrays."""
+    found = {id(value): value}
+    pending = collections.deque([value])
+    while pending and len(found) < MAX_PARTS:
+        part = pending.popleft()
+        if not isinstance(part, (type, ModuleType)):
+            # The first members of a long list of samples stand for the rest.
+            members = itertools.islice(stored_members(part) or (), MAX_MEMBERS)
+            new = {id(x): x for x in (*members, *_attributes(part)) if id(x) not in found}
+            found |= new
+            pending += new.values()
+    return list(found.values())
+
+
+def _digests_of_held_samples(dataset: Any) -> list[str]:
+    """Return what identifies a data set that lists its samples; nothing for any other data set.
+
+    Such a data set has an array or a list with an entry for every sample. It may read paths too.
+    """
+    with contextlib.suppress(Exception):  # of the program's objects, which then tell nothing
+        parts = _parts_of(dataset)
+        # Indices, as a Subset has them, say nothing about the samples.
+        indices = [id(part.indices) for part in parts if arrays.is_subclass(type(part), *SUBSET)]
+        tables = [part for part in parts if _rows(part) >= len(dataset) and id(part) not in indices]
+        held = [part for part in parts if arrays.library_of(type(part))]
+        paths = [os.fspath(part) for part in parts if isinstance(part, (str, os.PathLike))]
+        if tables:
+            return [*map(batch_contents.digest_of, tables + held), *paths]
+    return []
+
+
+def _rows(value: Any) -> int:
+    """Return the length of a list, an array or a table; 0 for any other value."""
+    is_array = isinstance(getattr(value, "shape", None), tuple) and value.shape
+    return len(value) if is_array or isinstance(value, (list, tuple, range)) else 0
+
+
 def _values_in(batch: Any) -> tuple[str, ...]:
     """Return a digest of each array, number and text in an object of any class.
 
@@ -554,9 +611,11 @@ def _values_in(batch: Any) -> tuple[str, ...]:
     class ValueFinder(pickle.Pickler):
         def persistent_id(self, value: Any) -> int | None:
             if arrays.library_of(value.__class__):
-                found.append(checksum(arrays.as_bytes(arrays.host(value))))
-                # Any id keeps pickle from entering the array.
-                return 0
+                # Pickle takes a sparse tensor apart, into its indices and its values.
+                with contextlib.suppress(TypeError, RuntimeError, ValueError):
+                    found.append(checksum(arrays.as_bytes(arrays.host(value))))
+                    # Any id keeps pickle from entering the array.
+                    return 0
             if isinstance(value, (int, float, str, bytes)):
                 found.append(digest_of_text(repr(value)))
             return None

@@ -39,12 +39,10 @@ MAX_FEEDS = 16
 COMPARED_EPOCHS = 8
 """A loader that starts again repeats its first epochs, so later ones need no digest."""
 
-_OVERWRITTEN_WARNING = (
-    "The loader yields the same {} again and again, and run.ends_epoch makes it read one batch "
-    "ahead. A step may therefore see the next batch's values. Yield a copy, or read run.ends_epoch "
-    "only at the end of a step on one rank."
+_UNEVEN_ERROR = (
+    "batches expected as many batches on all ranks, got only {:,} on one; give the loaders the "
+    "same length, or give data='own' to end each epoch there and skip the other ranks' rest"
 )
-
 
 _EPOCH_AGAIN_WARNING = (
     "After the resume, an epoch has begun with the same batch as an earlier epoch. The "
@@ -142,7 +140,7 @@ class ReplayFeed(BatchFeed):
         self._was_asked = self._is_replay = False
 
     def check_resumable(self, is_tracked: bool) -> None:
-        """Refuse a tracked loader, and say why the ranks do not divide this one."""
+        """Refuse a tracked or uneven loader, and say why the ranks do not divide this one."""
         name = type(self.loader).__name__
         is_list = isinstance(self.loader, Sequence)
         # The tracked state would restore a position, and the replay would then skip batches again.
@@ -152,6 +150,8 @@ class ReplayFeed(BatchFeed):
                 f"batches expected a {name} that is not tracked, since it keeps the position "
                 "itself; leave it out of track, or take its batches within run.steps"
             )
+        if self._reason and self.steps and votes.any_true(self._comm, self._length > self.steps):
+            raise UsageError(_UNEVEN_ERROR.format(self.steps))
         # A list on one rank loses nothing: there is nobody to divide it among, and no cost to skip.
         if self._reason and (self.size > 1 or not is_list):
             self._warn(
@@ -274,13 +274,16 @@ class ReplayFeed(BatchFeed):
         if self._next is _UNREAD and self._iterator is not None:
             is_safe = _overwrites_no_batch(self.loader)
             contents = [] if is_safe else batch_contents.contents_of(self._present)
+            digest = "" if is_safe else batch_contents.digest_of(self._present)
             self._next = next(self._iterator, END)
             self._held_back = batch_contents.exchange(contents)
-            # An object of an unknown class was not copied, so its reuse can only be warned of. One
-            # without attributes, such as a small int, may come twice without harm.
-            is_reused = self._next is self._present and hasattr(self._next, "__dict__")
-            if is_reused and not (contents or is_safe):
-                self._warn(_OVERWRITTEN_WARNING.format(type(self._next).__name__))
+            # An object of an unknown class was not copied, and so cannot be put back.
+            if digest and digest != batch_contents.digest_of(self._present):
+                raise UsageError(
+                    "ends_epoch reads one batch ahead and expected the present one to stay, but "
+                    f"the loader has overwritten that {type(self._present).__name__}; yield a "
+                    "copy, such as copy.deepcopy(batch)"
+                )
         return self._next is END
 
     def _vote(self, has_no_more: bool) -> bool:
@@ -296,6 +299,8 @@ class ReplayFeed(BatchFeed):
         asked, ended = divmod(total, asking_weight)
         self._replays.looks_ahead |= asked > 0
         if 0 < ended < self.size:
+            if self._reason:
+                raise UsageError(_UNEVEN_ERROR.format(self.index))
             self._warn(
                 "The ranks have different numbers of batches, so an epoch ends after "
                 f"{self.index:,} and skips the rest. To train on all samples, give every "

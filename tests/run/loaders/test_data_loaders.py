@@ -358,8 +358,7 @@ def flip():
         (lambda rank, index: (index * rank, 0), None, 24, "order, give data='own'"),
         (lambda rank, index: (index, rank * (index > 9)), None, 24, "order, give data='own'"),
         (lambda rank, index: (flip(), f"rank {rank}"), None, 24, "order, give data='own'"),
-        (lambda rank, index: (flip(), index), None, 12, "give data='shared'"),
-        (lambda rank, index: (0, 0), None, 12, "give data='shared'"),
+        (lambda rank, index: (flip(), index), "shared", 12, ""),
         (lambda rank, index: (0, 0), "own", 24, ""),
         (lambda rank, index: (index, rank), "shared", 12, ""),
     ],
@@ -558,6 +557,71 @@ def test_noisy_samples_are_divided_only_if_their_arrays_are_equal(is_own, count)
             make(run.comm.allreduce(len(x)))
 
     assert sum(start(None, body, 2)) == count
+
+
+class Snapshots(data.Dataset):
+    """Reads its samples anew each time, and augments them with a generator of its own."""
+
+    def __init__(self, rank, is_own, make_generator):
+        self.read = lambda index: index + 100 * rank * is_own
+        self.transforms = [types.SimpleNamespace(generator=make_generator())]
+
+    def __len__(self):
+        return 12
+
+    def __getitem__(self, index):
+        return self.read(index) + self.transforms[0].generator.random()
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize("make_generator", [np.random.default_rng, random.Random])
+@pytest.mark.parametrize("is_own, count", [(True, 24), (False, 12)])
+def test_a_datasets_own_generator_hides_no_difference(make_generator, is_own, count):
+    def body(run, make):
+        for x in run.batches(data.DataLoader(Snapshots(run.comm.rank, is_own, make_generator), 4)):
+            make(run.comm.allreduce(len(x)))
+
+    assert sum(start(None, body, 2)) == count
+
+
+@pytest.mark.parametrize(
+    "dataset",
+    [
+        Computed(lambda index: (flip(), index)),
+        Computed(lambda index: 0),
+        data.Subset(Computed(lambda index: flip()), [*range(12)]),
+    ],
+)
+def test_samples_that_cannot_be_compared_need_a_declaration(dataset):
+    with pytest.raises(UsageError, match="expected data='shared' or data='own'"):
+        start(None, over(lambda comm: data.DataLoader(dataset, 4)), 2)
+
+
+def test_sparse_samples_are_compared():
+    def body(run, make):
+        graphs = [(torch.eye(2) + run.comm.rank).to_sparse()] * 4
+        for batch in run.batches(data.DataLoader(graphs, 2, collate_fn=list)):
+            make(len(batch))
+
+    assert start(None, body, 2) == [2, 2]
+
+
+def test_an_evaluation_in_doubt_takes_the_samples_of_all_ranks():
+    def body(run, make):
+        samples = Computed(lambda index: index * run.comm.rank + flip() / 1e9)
+        make(run.evaluate(data.DataLoader(samples, 4), abs))
+
+    assert start(None, body, 2) == [pytest.approx(5.5 / 2)]
+
+
+@pytest.mark.parametrize("kind", [list, iter])
+def test_undeclared_loaders_of_unequal_lengths_are_refused(kind):
+    def body(run, make):
+        for _ in run.batches(kind(range(3 + run.comm.rank))):
+            assert kind is iter  # lengths are compared before the first step
+
+    with pytest.raises(UsageError, match=r"got only 3 on one; .* data='own'"):
+        start(None, body, 2)
 
 
 @pytest.mark.parametrize("first, count", [("own", 24), ("shared", 12)])

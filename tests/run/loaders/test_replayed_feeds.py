@@ -6,6 +6,7 @@ import itertools
 import numpy as np
 import pytest
 
+from hpcai.errors import UsageError
 from tests.support.run.loops import start
 
 OTHER_BATCHES = "got other ones than before the checkpoint"
@@ -82,6 +83,23 @@ def test_a_generator_sees_what_the_step_has_changed(ranks):
             make(batch)
 
     assert start(None, body, ranks) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("pack", [lambda state: state, lambda state: (0, state)])
+def test_a_look_ahead_that_overwrites_an_unknown_object_is_refused(pack):
+    def states(change):
+        state = Solver(0)
+        for _ in range(3):
+            state.kind += change
+            yield pack(state)
+
+    def body(run, make, change=1):
+        for _ in run.batches(states(change), data="own"):
+            make(run.ends_epoch)
+
+    assert start(None, lambda run, make: body(run, make, 0)) == [False, False, True]
+    with pytest.raises(UsageError, match=r"has overwritten that .* yield a copy"):
+        start(None, body)
 
 
 class Shuffling:
