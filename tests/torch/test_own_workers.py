@@ -183,12 +183,29 @@ def test_after_exec_the_first_rank_to_end_kills_no_other(launch):
     assert (result, out.count("ended")) == (0, 2), err
 
 
-def test_exec_replaces_the_process(launch):
-    same = "import os, sys; sys.exit(os.getpid() != int(sys.argv[1]))"
+EXECS = [
+    "os.execl('/bin/sh', *words)",
+    "os.execlpe('sh', *words, os.environ)",
+    "os.symlink('/bin/sh', 'here'); os.execv('here', words)",
+    "os.execve(os.open('/bin/sh', os.O_RDONLY), words, os.environ)",
+]
+
+
+@pytest.mark.parametrize("call", EXECS)
+def test_a_rank_may_wait_for_the_program_that_another_executes(launch, call):
     code, _, err = launch(
-        2, f"os.execv(sys.executable, [*python, '-c', {same!r}, str(os.getpid())])"
+        2,
+        "words = ['sh', '-c', 'touch converted; exit 7']",
+        f"if rank == '0': {call}",
+        "while not os.path.exists('converted'): train.time.sleep(0.1)",
     )
-    assert (code, err.count(UNSAVED)) == (0, 1), err
+    assert code == 7, err
+
+
+def test_exec_on_another_thread_is_refused(launch):
+    thread = "threading.Thread(target=os.execlp, args=('true', 'true'))"
+    code, _, err = launch(2, f"import threading; {thread}.start()")
+    assert (code, "use subprocess.run" in err) == (1, True), err
 
 
 def test_a_worker_that_fails_before_its_first_step_gives_the_line_too(launch):

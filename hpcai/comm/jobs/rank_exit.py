@@ -67,11 +67,6 @@ def exit_after_finalize(code: int) -> NoReturn:  # type: ignore[misc]
     ctypes.PyDLL(None).exit(code)
 
 
-def sign_off() -> None:
-    """Run C's exit handlers as `exit_after_finalize` does, in a process that is about to `exec`."""
-    ctypes.PyDLL(None)["__cxa_finalize"](None)
-
-
 class RankExit:
     """This rank's wait for the end of all ranks' programs."""
 

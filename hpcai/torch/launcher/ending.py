@@ -10,8 +10,8 @@ import atexit
 import contextlib
 import functools
 import os
-import shutil
 import signal
+import subprocess
 import sys
 import threading
 import time
@@ -22,7 +22,7 @@ from torch.multiprocessing.spawn import ProcessExitedException
 
 from hpcai.comm import ended_peers, job, library, rank_exit, signal_log, stacks
 from hpcai.comm import ending as job_ending
-from hpcai.common import log, patches, program_files
+from hpcai.common import patches
 from hpcai.common.output import flush
 from hpcai.errors import HpcaiError
 from hpcai.run.queue.signals import REQUEUE
@@ -32,12 +32,6 @@ OTHER_RANKS_GRACE_S = 5.0
 
 CLEANUP_GRACE_S = 30.0
 """How long a program's threads and exit functions may run after an uncaught exception."""
-
-EXEC_WARNING = (
-    "the program replaces itself with `{}`, which runs outside of hpcai. A preemption will not "
-    "save that training, and hpcai does not speed it up. Give hpcai torch the training script "
-    "itself, and set any variables in the shell"
-)
 
 _exit = os._exit
 
@@ -102,8 +96,8 @@ def supervised(
     patches.apply(
         "immediate exit",
         _exit=lambda _: _exit_immediately,
-        execv=_leaving_first,
-        execve=_leaving_first,
+        execv=_as_child,
+        execve=_as_child,
     )
     try:
         yield
@@ -361,38 +355,36 @@ def _exit_as_rank(status: int) -> None:
     _exit(status)
 
 
-def _leaving_first(execute: Callable[..., NoReturn]) -> Callable[..., None]:
-    """Wrap `os.execv` or `os.execve`, after which the rank could never finalize MPI.
+def _as_child(execute: Callable[..., NoReturn]) -> Callable[..., None]:
+    """Wrap `os.execv` or `os.execve`, so that the rank runs the new program and then exits.
 
-    The launcher would then kill all ranks when the first has ended, and MPICH's would report
-    success.
+    A rank that is replaced never finalizes MPI: the launcher would kill all ranks when the first
+    has ended, and MPICH's would report success. Nor can it finalize first, since that waits for the
+    other ranks, which may be waiting for the new program.
     """
 
     @functools.wraps(execute)
-    def leave_and_execute(path: Any, argv: Any, *env: Any, **named: Any) -> None:
-        # `execvp` tries each directory of PATH.
-        if _is_main_thread_of_rank() and not isinstance(path, int) and shutil.which(path):
-            names = [os.path.basename(os.fsdecode(word)) for word in argv[:3]]
-            # The rank stays to watch a launcher's workers, and a spawned function only ends.
-            if _ending.in_worker or any(map(program_files.LAUNCHERS.fullmatch, names)):
-                _exit_as_rank(_run_child(path, argv, *env, **named))
-            if not _ending.finished.is_set() and not job_ending.survives_failures():
-                if job.init().rank == 0:
-                    log.warn(EXEC_WARNING.format(" ".join(names)), "hpcai.torch")
-                _ending.at_end = None
-                _leave_with_others()
-                rank_exit.sign_off()
-        execute(path, argv, *env, **named)
+    def run_and_exit(path: Any, argv: Any, *env: Any, **named: Any) -> None:
+        is_rank = os.getpid() == _ending.pid and not _ending.finished.is_set()
+        if not is_rank or (job_ending.survives_failures() and not _ending.in_worker):
+            execute(path, argv, *env, **named)
+        if not _is_main_thread_of_rank():
+            abort(1, "expected os.exec on the main thread, got it on another: use subprocess.run")
+        _exit_as_rank(_run_child(path, argv, *env, **named))
 
-    return leave_and_execute
+    return run_and_exit
 
 
-def _run_child(path: Any, argv: Any, env: Any = os.environ) -> int:
-    """Run a program, and return its exit code as a shell would."""
-    child = os.posix_spawn(path, argv, env)
+def _run_child(path: Any, argv: Any, env: Any = None) -> int:
+    """Run a program, and return its exit code as a shell would.
+
+    Raises: OSError as `os.execve` does, after which `os.execvp` tries the next directory of PATH.
+    """
+    path = f"/proc/self/fd/{path}" if isinstance(path, int) else os.path.abspath(path)
+    child = subprocess.Popen(argv, executable=path, env=env, close_fds=False)
     for number in (signal.SIGINT, *signal_log.PREEMPTING):
         signal.signal(number, signal.SIG_IGN)  # MPI's launchers send these to the child too
-    code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    code = child.wait()
     return code if code >= 0 else 128 - code
 
 
@@ -408,14 +400,10 @@ def _exit_with_others(code: int) -> None:
             return
         own_exit.exit_with(code)
         own_exit.fail(code)
-    _leave_with_others()
-    rank_exit.exit_after_finalize(code)
-
-
-def _leave_with_others() -> None:
     _finish()
     try:
         job_ending.wait_for_others()
     except HpcaiError as error:
         abort(1, str(error))
     library.load().Finalize()
+    rank_exit.exit_after_finalize(code)
