@@ -100,15 +100,23 @@ def test_the_table_is_what_python_gives(tmp_path):
 ACROSS_NODES = """
 from hpcai.errors import UsageError
 
-def work(rank, number, x):
+def report(rank, results):
+    results[rank] = 1
+
+def work(rank, number, model):
     dist.init_process_group("gloo", "tcp://localhost:1", rank=rank, world_size=2)
-    x += number
+    x = model.bias.data.fill_(number)
     dist.all_reduce(x)
     assert x == 2 * number and type(dist.group.WORLD).__name__ == "ProcessGroupHpcai"
 
 if __name__ == "__main__":
     for _ in range(2):
-        mp.spawn(work, (os.getpid(), torch.zeros(1)), 2)
+        mp.spawn(work, (os.getpid(), model := torch.nn.Linear(1, 1)), 2)
+        assert os.environ["RANK"] != "0" or model.bias == 2 * os.getpid()
+    try:
+        mp.spawn(report, (torch.zeros(2),), 2)
+    except mp.ProcessRaisedException as error:
+        print(str(error).rpartition("UsageError: ")[2].split(",")[0])
     shared = [torch.zeros(1).share_memory_(), mp.Queue()]
     refused = [{"args": ({"nested": [each]},)} for each in shared] + [{"join": False}]
     for options in refused if os.environ["RANK"] == "0" else ():
@@ -126,11 +134,11 @@ def test_across_nodes_arguments_are_copies_and_shared_objects_are_refused(tmp_pa
     code, out, err = run_source(2, ACROSS_NODES, tmp_path, HPCAI_RANKS_PER_NODE="1")
     assert code == 0, err
     assert out.splitlines() == [
+        "the program gives its spawned processes a tensor that they change",
         "the program gives its spawned processes a tensor in shared memory",
         "the program gives its spawned processes a Queue of multiprocessing",
         "expected processes that ranks on several nodes can replace",
     ]
-    assert "has changed tensors among its arguments" in err
 
 
 def test_another_number_of_processes_is_one_line_unless_they_are_helpers(tmp_path):

@@ -260,7 +260,7 @@ class _Spawner:
                 _send(team, dumps((fn, args)), rank)
         else:
             team.broadcast_object(pickled)
-        failure = self._run_worker(team, order, pickled)
+        failure = self._run_worker(team, order, pickled, args)
         if failure:
             raise failure.exception()
 
@@ -296,7 +296,7 @@ class _Spawner:
         self.team = None
 
     def _run_worker(
-        self, team: Communicator, order: ParentOrder, pickled: bytes
+        self, team: Communicator, order: ParentOrder, pickled: bytes, originals: Sequence[Any] = ()
     ) -> WorkerFailure | None:
         """Call the spawned function, wait for all workers, and return the first failure.
 
@@ -307,25 +307,20 @@ class _Spawner:
         self.in_worker = True
         try:
             with self.initial.spawned(order.inheritance, team.rank), ending.in_worker():
-                self._call(team, pickled)
+                self._call(team, pickled, originals)
         except (SystemExit, ending.ImmediateExit, Exception) as error:
             failure = _failure_from(error, team.rank)
         finally:
             self.in_worker = False
         return _join_workers(self.world, failure)
 
-    def _call(self, team: Communicator, pickled: bytes) -> None:
-        """Call the pickled function; warn if it changes tensors that were copied across nodes."""
+    def _call(self, team: Communicator, pickled: bytes, originals: Sequence[Any]) -> None:
+        """Call the pickled function. `originals` are its arguments on the parent; else empty."""
         fn, args = pickle.loads(pickled)
-        copies = [] if self._is_on_one_node(team) else spawn_arguments.tensors(args)
-        versions = spawn_arguments.versions(copies)
-        fn(team.rank, *args)
-        if versions != spawn_arguments.versions(copies):
-            backends.say(
-                "warning: a spawned function has changed tensors among its arguments; across "
-                "nodes these are copies, so the parent and the other ranks do not see the "
-                "changes. Share results with dist.all_reduce or a file, or run on one node"
-            )
+        with contextlib.ExitStack() as stack:
+            if not self._is_on_one_node(team):
+                stack.enter_context(spawn_arguments.standing_for(originals, args))
+            fn(team.rank, *args)
 
 
 def _call_as_rank(fn: Callable[..., Any], first_rank: int, index: int, *args: Any) -> None:

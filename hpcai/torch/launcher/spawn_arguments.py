@@ -7,14 +7,15 @@ exist to be shared are refused.
 
 from __future__ import annotations
 
+import contextlib
 import io
 import pickle
+from collections.abc import Iterator
 from multiprocessing import context, reduction, resource_sharer
 from typing import Any
 
 import torch
 
-from hpcai.common.log import advisory
 from hpcai.errors import UsageError
 
 
@@ -67,21 +68,32 @@ def _refusal(what: str) -> UsageError:
     )
 
 
-@advisory(list)
-def tensors(arguments: Any) -> list[torch.Tensor]:
-    """Return the tensors among the arguments, also within lists, dictionaries and modules."""
-    if isinstance(arguments, torch.Tensor):
-        return [arguments]
-    if isinstance(arguments, torch.nn.Module):
-        return list(arguments.parameters())
+@contextlib.contextmanager
+def standing_for(originals: Any, copies: Any) -> Iterator[None]:
+    """Run a worker on copies of the parent's arguments, whose tensors one node would share.
+
+    The parent's modules get the weights of its own worker, which DDP keeps equal to all others.
+    Raises: UsageError if the worker changes another tensor, as to pass a result to the parent.
+    """
+    loose = [(x, x._version) for x in _leaves(copies) if isinstance(x, torch.Tensor)]
+    weights = list(zip(_weights(originals), _weights(copies), strict=False))
+    yield
+    if any(x._version != version for x, version in loose):
+        raise _refusal("a tensor that they change")
+    for original, copy in weights:
+        if original.type() == copy.type():  # after `to(...)` a worker shares nothing
+            original.data = copy.data
+
+
+def _weights(arguments: Any) -> list[torch.Tensor]:
+    modules = [x for x in _leaves(arguments) if isinstance(x, torch.nn.Module)]
+    return [x for module in modules for x in (*module.parameters(), *module.buffers())]
+
+
+def _leaves(arguments: Any) -> list[Any]:
+    """Return the arguments, and what their lists and dictionaries hold."""
     if isinstance(arguments, dict):
-        return tensors(list(arguments.values()))
+        return _leaves(list(arguments.values()))
     if isinstance(arguments, (list, tuple)):
-        return [tensor for argument in arguments for tensor in tensors(argument)]
-    return []
-
-
-@advisory(list)
-def versions(copies: list[torch.Tensor]) -> list[int]:
-    """Return how often each tensor was written in place."""
-    return [tensor._version for tensor in copies]
+        return [leaf for argument in arguments for leaf in _leaves(argument)]
+    return [arguments]
