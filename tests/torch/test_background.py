@@ -344,3 +344,15 @@ def test_a_call_that_fails_in_the_backward_pass_is_an_error_of_ddp(group, comm, 
         dist.all_reduce(torch.ones(3)) if comm.rank else loss.backward()
     with contextlib.suppress(RankMismatch):
         background.wait_for_submitted()
+
+
+def test_the_input_of_a_reduce_scatter_may_be_cleared_before_the_wait(group):
+    gate = Gate(group, "cleared input")
+    x, own = torch.ones(group.size()), torch.zeros(1)
+    first = dist.all_reduce(torch.ones(1), async_op=True)
+    work = dist.reduce_scatter(own, list(x.split(1)), async_op=True)
+    x.zero_()
+    gate.open()
+    first.wait()
+    work.wait()
+    assert own == group.size()

@@ -536,6 +536,9 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         op = _reduce_op(opts)
         operations = [operation(op, x.dtype) for x in outputs]
         increment_version(outputs)
+        if _is_async(opts) and self.queue.overlaps:
+            # Gloo copies at once, so programs may reuse the input before they wait.
+            inputs = [x if hasattr(x, "stays_until_wait") else x.detach().clone() for x in inputs]
         return self._run(collective, outputs, inputs, (operations,), _is_async(opts))
 
     @backend_call("alltoall_base_", "all_to_all", 1, kind="alltoall")

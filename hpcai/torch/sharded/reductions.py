@@ -83,6 +83,7 @@ class BlockReduction:
 
     def __call__(self, **arguments: Any) -> None:
         """Start the reduce-scatter, for FSDP2."""
+        arguments["input_tensor"].stays_until_wait = True  # so the group need not copy it
         self._work = self._call.reduce_scatter_comm(**arguments, async_op=True)
 
     def defer(self) -> None:
