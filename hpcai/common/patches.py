@@ -138,12 +138,12 @@ def _lightning_nodes(package: str) -> Patch:
     return Patch(
         targets=tuple(f"{trainer}.{name}" for name in methods),
         when=f"the import of `{package}` under {COMMAND}, without GPUs",
-        reason='A Trainer with `devices=1` or `devices="auto"` must not always get the number of '
-        "nodes that `hpcai torch` sets",
+        reason="A Trainer gets all ranks as its `devices` and `num_nodes`, or each rank would "
+        "train alone. Subprocesses would inherit Lightning's variables for them",
         noticed="Its `fit` may span the ranks, while its evaluations do not: see "
         "[Lightning's Trainers](../bridges/torch-differences.md#lightnings-trainers)",
         written_for=LIGHTNING,
-        without="a Trainer for one rank needs num_nodes=1",
+        without="a Trainer needs devices= and num_nodes=, or each rank trains alone",
     )
 
 
@@ -250,9 +250,9 @@ PATCHES = {
         targets=("os:_exit", "os:execv", "os:execve"),
         when=COMMAND,
         reason="Waits for the other ranks and finalizes MPI. In a spawned function it ends only "
-        "the function. So does `exec`, but it runs a launcher as a child",
+        "the function. `exec` runs the new program as a child, and then exits in this way",
         noticed="The process and its other threads live until all ranks have ended. In a spawned "
-        "function `finally` blocks run. A call on another thread ends the job. A launcher after "
+        "function `finally` blocks run. A call on another thread ends the job. The program after "
         "`exec` has another process ID",
         written_for=PYTHON,
         without="the launcher kills all ranks when one calls os._exit(0)",
@@ -306,8 +306,8 @@ PATCHES = {
     "rendezvous": Patch(
         targets=("torch.distributed.rendezvous:_rendezvous_handlers",),
         when=BRIDGE,
-        reason="With `env://` the ranks meet through MPI. `register_rendezvous_handler` refuses a "
-        "scheme that exists",
+        reason="With `env://` the ranks meet through MPI, and a store at localhost listens only "
+        "there. `register_rendezvous_handler` refuses a scheme that exists",
         noticed="No store listens at `MASTER_PORT`, so a program's own `TCPStore` there needs "
         "`is_master=True` on rank 0",
         written_for=TORCH,

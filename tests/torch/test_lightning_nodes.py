@@ -36,6 +36,9 @@ class Model(lightning.LightningModule):
     def on_test_end(self):
         assert self.counted.compute() == {SAMPLES}
         self.counted.reset()
+        if torch.distributed.is_initialized():
+            torch.distributed.all_reduce(total := torch.tensor(self.samples))
+            assert total == {SAMPLES}
 
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), lr=0.1)
@@ -72,7 +75,10 @@ EVALUATIONS = ["validate", "test", "predict"]
 
 def after_a_default_trainer(per_node):
     return [
-        ({}, ["fit", "predict"], [PART, PART]),
+        ({}, ["predict", "fit", *EVALUATIONS], [ALL, PART, ALL, ALL, ALL]),
+        ({}, ["rank 0 only", *EVALUATIONS], [ALL] * 3),
+        ({"num_nodes": 1}, ["predict", "test"], [ALL, ALL]),
+        ({"strategy": "ddp"}, ["predict", "test"], [PART, PART]),
         (AUTO, ["predict", "fit", "test"], [ALL, PART if per_node == 1 else ALL, ALL]),
         (AUTO, ["rank 0 only", "test"], [ALL]),
         (AUTO | {"num_nodes": 1}, ["fit"], [ALL]),
@@ -83,7 +89,7 @@ def after_a_default_trainer(per_node):
 
 ONE_RANK_A_NODE = [
     (ONE, ["predict"], [ALL]),
-    (AUTO, ["fit", "predict"], [PART, PART]),
+    (AUTO, ["fit", "predict"], [PART, ALL]),
     (ONE, ["rank 0 only", *EVALUATIONS], [ALL] * 3),
     (ONE, ["validate", "fit", "predict the last model"], [ALL, PART, ALL]),
     (ONE, ["fit", "test", "fit"], [PART, ALL, NONE]),
@@ -114,7 +120,7 @@ def test_samples_of_each_call(monkeypatch, tmp_path, package, ranks, per_node, f
     counts = {ALL: SAMPLES, PART: SAMPLES // ranks, NONE: 0}
     expected = [counts[share] for *_, shares in trainers for share in shares]
     assert json.loads(out.splitlines()[-1]) == expected
-    assert ("Trainer.predict() runs on one device" in err) == (per_node == 1)
+    assert "Trainer.predict() runs on one device" in err
 
 
 @pytest.mark.parametrize(

@@ -105,6 +105,12 @@ def test(loaders, **given):
     lightning.Trainer(barebones=True, **given).test(model := Model(), loaders)
     return [model.samples, model.total]
 
+def total_after_test():
+    model = Model()
+    model.on_test_end = lambda: None
+    lightning.Trainer(barebones=True).test(model, loader)
+    return model.counted.compute().item()
+
 def report(*seen):
     with open(f"{rank}.json", "w") as file:
         json.dump(seen, file)
@@ -124,11 +130,20 @@ def test_one_device_on_each_node_sums_the_parts_that_the_program_has_made():
     test(loader, devices="auto"),
     fit(),
     test(own_part, devices=1),
+    test(None),
+    total_after_test(),
 )"""
-    expected = [4, [4, 8], [4, 8], [4, 8], 4, [4, 8]]
+    expected = [4, [4, 8], [4, 8], [8, 8], 4, [4, 8], [4, 8], 8]
     assert run_lightning(line) == 2 * [expected]
 
 
-def test_the_users_number_of_nodes_divides_a_test():
+@pytest.mark.parametrize(
+    "variable", [{"PL_TRAINER_NUM_NODES": "2"}, {"PL_TRAINER_STRATEGY": "ddp"}]
+)
+def test_the_users_variable_divides_a_test(variable):
     line = "report(test(loader, devices=1))"
-    assert run_lightning(line, PL_TRAINER_NUM_NODES="2") == 2 * [[[4, 8]]]
+    assert run_lightning(line, **variable) == 2 * [[[4, 8]]]
+
+
+def test_the_parts_of_a_models_own_loader_are_summed_before_any_fit():
+    assert run_lightning("report(test(None), test(loader))") == 2 * [[[4, 8], [8, 8]]]

@@ -87,10 +87,10 @@ def test_a_program_observes_what_it_does_under_torchrun(tmp_path):
     expected = json.loads(done.stdout)
 
     variables = seen.pop("variables")
-    # without these, each rank of accelerate and of Lightning would train alone
+    assert "PL_TRAINER_DEVICES" not in variables  # a subprocess would wait for other ranks
+    # without this, each rank of accelerate would train alone
     if not has_gpu():
         assert variables["ACCELERATE_USE_CPU"] == "true"
-        assert (variables["PL_TRAINER_DEVICES"], variables["PL_TRAINER_NUM_NODES"]) == ("2", "1")
     for name, setting in expected.pop("variables").items():
         if name not in environment:
             assert name in variables

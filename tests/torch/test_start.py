@@ -241,6 +241,37 @@ def test_calls_of_hpcai_follow_those_of_pytorch_on_two_nodes(tmp_path):
     assert (code, out.count("fine")) == (0, 2), err
 
 
+LISTENING = """
+import socket
+from pathlib import Path
+rank = int(os.environ["RANK"])
+
+def listening():
+    own = {os.path.realpath(handle).rpartition("/")[2] for handle in Path("/proc/self/fd").iterdir()}
+    rows = [x.split() for file in Path("/proc/net").glob("tcp*") for x in file.read_text().splitlines()]
+    return {row[1].split(":")[0] for row in rows if row[3] == "0A" and f"socket:[{row[9]}]" in own and row[1] not in before}
+
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return world.broadcast_object(listener.getsockname()[1])
+
+world = hpcai.init()
+before = {x.split()[1] for file in Path("/proc/net").glob("tcp*") for x in file.read_text().splitlines()}
+for method in ("mpi", "tcp", "env"):
+    if method == "env":
+        os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(free_port()))
+    url = f"tcp://localhost:{free_port()}" if method == "tcp" else None
+    dist.init_process_group("hpcai", url, rank=rank, world_size=2)
+    assert listening() == (set() if rank else {"0100007F"}), method
+    dist.destroy_process_group()
+"""
+
+
+def test_a_store_on_one_node_listens_only_on_loopback():
+    code, _, err = run(2, BEGIN + LISTENING, HPCAI_TIMEOUT_S="60")
+    assert code == 0, err
+
+
 MEETINGS = """
 assert os.environ["WORLD_SIZE"] == "2"
 

@@ -13,7 +13,7 @@ import zlib
 from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
 from typing import Any
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qsl, urlparse
 
 import numpy as np
 import torch
@@ -59,8 +59,8 @@ ignoring_master_addr: set[int] = set()
 Forked children have other IDs.
 """
 
-default_variables: set[str] = set()
-"""The names of Lightning's variables that `hpcai torch` has set, since the user had not."""
+trainer_defaults: dict[str, int] = {}
+"""The arguments that give Lightning's Trainer all ranks, under `hpcai torch` on CPUs."""
 
 before_rendezvous: list[Callable[[], object]] = []
 """Functions to call before all ranks meet to make the default group."""
@@ -76,7 +76,7 @@ def register() -> None:
     if "CCL" not in dist.Backend._plugins:  # Intel's bindings have not been imported
         dist.Backend.register_backend("ccl", _create, extended_api=True, devices=["cpu"])
     patches.apply("flight recorder", _FR_SELF_RECORDING_BACKENDS=patches.adding({"hpcai", "ccl"}))
-    patches.apply("rendezvous", _rendezvous_handlers=_wrapping(_rendezvous, "env"))
+    patches.apply("rendezvous", _rendezvous_handlers=_with_own_rendezvous)
     patches.apply("monitored barrier", monitored_barrier=_monitored_barrier)
     if "MASTER_ADDR" in os.environ and ("LOCAL_RANK" in os.environ or not is_mpi_rank()):
         return  # the batch script numbers the ranks in its own way
@@ -299,6 +299,31 @@ def _wrapping(handler: Callable[..., Any], *schemes: str) -> Callable[[Any], Any
     return replace
 
 
+def _with_own_rendezvous(handlers: dict[str, Any]) -> dict[str, Any]:
+    return _wrapping(_rendezvous, "env")(_wrapping(_on_loopback, "env", "tcp")(handlers))
+
+
+def _on_loopback(original: Any, url: str, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
+    """Run PyTorch's own rendezvous. In a job on one node, a store at localhost listens only there.
+
+    PyTorch would listen on all interfaces, but shares a server that the process has at that port.
+    """
+    address = urlparse(url)
+    name = address.hostname or os.environ.get("MASTER_ADDR")
+    port = address.port or os.environ.get("MASTER_PORT")
+    arguments = _url_arguments(url)
+    rank = arguments.get("rank", os.environ.get("RANK"))
+    size = arguments.get("world_size", os.environ.get("WORLD_SIZE"))
+    is_rank = os.getpid() in ignoring_master_addr or is_mpi_rank()
+    serves_node = is_rank and rank == "0" and size == str(launch().local_size)
+    servers = []  # keeps it alive
+    if serves_node and port and name in ("localhost", "127.0.0.1"):
+        with contextlib.suppress(OSError):  # the port is taken, which PyTorch shares or reports
+            listener = socket.create_server(("127.0.0.1", int(port)), backlog=socket.SOMAXCONN)
+            servers.append(_serve(listener, multi_tenant=True))
+    yield from original(url, **kwargs)
+
+
 def _rendezvous(
     original: Any, url: str, timeout: timedelta = dist.default_pg_timeout, **kwargs: Any
 ) -> Iterator[tuple[Any, int, int]]:
@@ -405,19 +430,27 @@ def _store(world: Communicator, timeout: timedelta) -> Any:
     """Return a store that rank 0 serves; only on loopback if all ranks reach it there."""
     world.on_root(lambda: _allow_connections(world.size))
     address = reachable_address(world)
-    open_store = functools.partial(
-        dist.TCPStore, world_size=world.size, timeout=timeout, wait_for_workers=False
-    )
-    if torch.__version__ < "2.16":  # from then on the argument only causes a warning
-        open_store = functools.partial(open_store, use_libuv=False)
+    settings = {"world_size": world.size, "timeout": timeout}
     endpoint = ("", 0)
     server = None
     if world.rank == 0:
         listener = socket.create_server((address, 0), backlog=max(world.size, socket.SOMAXCONN))
         endpoint = listener.getsockname()[:2]  # (address, port)
-        server = open_store(*endpoint, is_master=True, master_listen_fd=listener.detach())
+        server = _serve(listener, **settings)
     endpoint = world.broadcast_object(endpoint)
-    store = server or open_store(*endpoint)
+    store = server or _open_store(*endpoint, **settings)
     # otherwise rank 0 might finish and close its store before the other ranks have connected
     world.barrier()
     return store
+
+
+def _serve(listener: socket.socket, **settings: Any) -> Any:
+    """Return a store that serves at this socket, and so only at its address."""
+    endpoint = listener.getsockname()[:2]
+    return _open_store(*endpoint, is_master=True, master_listen_fd=listener.detach(), **settings)
+
+
+def _open_store(address: str, port: int, **settings: Any) -> Any:
+    if torch.__version__ < "2.16":  # from then on the argument only causes a warning
+        settings["use_libuv"] = False
+    return dist.TCPStore(address, port, wait_for_workers=False, **settings)

@@ -11,7 +11,6 @@ import functools
 import importlib
 import inspect
 import operator
-import os
 import signal
 import sys
 from collections.abc import Callable
@@ -21,7 +20,7 @@ from hpcai.common import environment, patches
 from hpcai.common.batch_job import batch_job
 from hpcai.common.importing import after_import
 from hpcai.run.queue import ownership, signals, site_signals
-from hpcai.torch.backend import backends
+from hpcai.torch.backend import start
 from hpcai.torch.data import StatefulDataLoader
 from hpcai.torch.frameworks import (
     lightning_files,
@@ -74,7 +73,7 @@ def install(module: Any) -> None:
         _parse_ckpt_path=hiding_claimed_links,
         _restore_modules_and_callbacks=_choosing,
     )
-    if "PL_TRAINER_NUM_NODES" in os.environ and not backends.has_gpu():
+    if start.trainer_defaults:
         lightning_nodes.install(package)
     adapt_cli = functools.partial(
         patches.apply,

@@ -1,4 +1,8 @@
-"""Which of Lightning's Trainers take the ranks that `hpcai torch` puts in PL_TRAINER_*."""
+"""Which of Lightning's Trainers take all ranks, although the program has not asked for them.
+
+Under torchrun such a Trainer has one CPU device, so that each rank works alone. Here its `fit` may
+span the ranks. Its evaluations never do, since the program expects results for all samples.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ import functools
 import importlib
 import os
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch.distributed as dist
@@ -20,64 +24,89 @@ from hpcai.torch.backend import backends, start
 _has_spanned = False
 """Whether a Trainer has spanned the ranks beyond doubt."""
 
-_evaluates_alone = weakref.WeakKeyDictionary[Any, bool]()
-"""The Trainers that would have one device under torchrun, and whether they evaluate on one."""
+_single_trainers = weakref.WeakSet[Any]()
+"""The Trainers that would have one device under torchrun."""
 
-_added_groups = weakref.WeakSet[Any]()
-"""The process groups that those Trainers have made, and that would not exist under torchrun."""
+_added_groups = weakref.WeakKeyDictionary[Any, Any]()
+"""The process groups that those Trainers have made, each with a group of this rank alone."""
 
 
 def install(package: str) -> None:
     """Patch the Trainer of lightning.pytorch or of pytorch_lightning."""
-
-    def evaluating(evaluate: Callable[..., Any]) -> Callable[..., Any]:
-        return _noting_group(_evaluating_alone(package, evaluate))
-
+    evaluating = functools.partial(_evaluating_alone, package)
     methods = dict.fromkeys(("validate", "test", "predict"), evaluating)
-    patches.apply(f"nodes of {package}", __init__=_choosing_ranks, fit=_noting_group, **methods)
+    patches.apply(f"nodes of {package}", __init__=_choosing_ranks, fit=_fitting, **methods)
 
 
 def _choosing_ranks(initialize: Callable[..., None]) -> Callable[..., None]:
-    """Decide whether `devices=1` or "auto", which on CPUs is 1 too, spans the ranks in `fit`.
+    """Fill in `devices` and `num_nodes`. In Lightning's variables, subprocesses would get them too.
 
-    With one rank on each node, that is how programs ask for all ranks. Once a Trainer has asked for
-    them in other words, `devices=1` is one device, as under torchrun: rank 0 may then fit alone.
+    With one rank on each node, `devices=1` is how programs ask for all ranks. Once a Trainer has
+    asked for them in other words, it is one device, as under torchrun: rank 0 may then fit alone.
     """
 
     @functools.wraps(initialize)
     def __init__(trainer: Any, *args: Any, **kwargs: Any) -> None:
         global _has_spanned
-        devices = kwargs.get("devices")
-        is_plain = kwargs.get("strategy", "auto") == "auto" and "num_nodes" not in kwargs
-        if not (is_plain and devices in (1, "1", "auto")):
-            initialize(trainer, *args, **kwargs)
-            if is_plain and devices is None:
-                _evaluates_alone[trainer] = False
-            _has_spanned |= trainer.world_size > 1
-            return
-        shares_node = os.environ.get("PL_TRAINER_DEVICES", "1") != "1"
-        if shares_node or (_has_spanned and devices != "auto"):
-            kwargs["num_nodes"] = 1
-        initialize(trainer, *args, **kwargs)
-        if trainer.world_size == 1:
-            _evaluates_alone[trainer] = True
-        elif "PL_TRAINER_NUM_NODES" in start.default_variables:  # else the user has asked for all
-            _evaluates_alone[trainer] = _has_spanned or devices != "auto"
+        asked = _asked_of(kwargs)
+        ranks = start.trainer_defaults if backends.is_rank() else {}
+        defaults = {name: count for name, count in ranks.items() if name not in asked}
+        is_single = set(asked.values()) <= {"1", "auto"}  # on CPUs "auto" is one device too
+        leaves_ranks_out = any(ranks.get(name, 1) > 1 for name in asked)
+        if is_single and (leaves_ranks_out or (_has_spanned and asked.get("devices") == "1")):
+            defaults = {}
+        initialize(trainer, *args, **kwargs, **defaults)
+        if is_single:
+            _single_trainers.add(trainer)
+        is_in_doubt = is_single and "devices" in asked
+        _has_spanned |= trainer.world_size > 1 and not is_in_doubt
 
     return __init__
 
 
-def _noting_group(run: Callable[..., Any]) -> Callable[..., Any]:
-    @functools.wraps(run)
-    def run_and_note(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        had_group = dist.is_initialized()
-        result = run(trainer, *args, **kwargs)
-        spans_by_default = trainer in _evaluates_alone and trainer.world_size > 1
-        if spans_by_default and dist.is_initialized() and not had_group:
-            _added_groups.add(dist.group.WORLD)
-        return result
+def _asked_of(arguments: dict[str, Any]) -> dict[str, str]:
+    """Return what a Trainer's arguments, or else Lightning's variables, say about its ranks."""
+    asked = {
+        name: str(arguments.get(name, os.environ.get(f"PL_TRAINER_{name.upper()}", "")))
+        for name in ("devices", "num_nodes", "strategy")
+    }
+    return {name: setting for name, setting in asked.items() if setting}
 
-    return run_and_note
+
+def _fitting(fit: Callable[..., Any]) -> Callable[..., Any]:
+    """Let a Trainer that fits on one device wait for no other rank."""
+
+    @functools.wraps(fit)
+    def fit_on_its_ranks(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        with _noting_group(trainer), contextlib.ExitStack() as afterwards:
+            if trainer in _single_trainers and trainer.world_size == 1:
+                _narrow_added_group(afterwards)
+            return fit(trainer, *args, **kwargs)
+
+    return fit_on_its_ranks
+
+
+@contextlib.contextmanager
+def _noting_group(trainer: Any) -> Iterator[None]:
+    """Note a process group that the Trainer makes, and that would not exist under torchrun."""
+    had_group = dist.is_initialized()
+    yield
+    spans_by_default = trainer in _single_trainers and trainer.world_size > 1
+    if spans_by_default and dist.is_initialized() and not had_group:
+        # Made now, while all ranks are here: PyTorch names its groups by counting them.
+        alone = dist.new_group([dist.get_rank()], use_local_synchronization=True)
+        _added_groups[dist.group.WORLD] = alone
+
+
+def _narrow_added_group(afterwards: contextlib.ExitStack) -> None:
+    """Make this rank the whole world, until `afterwards` closes.
+
+    The rank has all samples, so a sum over all ranks, as of torchmetrics, would count each several
+    times. A group of one, unlike no group, lets the program's hooks make collectives as in `fit`.
+    """
+    if dist.group.WORLD in _added_groups:
+        afterwards.callback(setattr, dist.group, "WORLD", dist.group.WORLD)
+        dist.group.WORLD = _added_groups[dist.group.WORLD]
 
 
 def _evaluating_alone(package: str, evaluate: Callable[..., Any]) -> Callable[..., Any]:
@@ -89,27 +118,66 @@ def _evaluating_alone(package: str, evaluate: Callable[..., Any]) -> Callable[..
 
     @functools.wraps(evaluate)
     def evaluate_alone(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        if not _evaluates_alone.get(trainer) or _divides_samples(trainer, (args, kwargs)):
-            return evaluate(trainer, *args, **kwargs)
-        with contextlib.ExitStack() as afterwards:
-            if trainer.world_size > 1:
-                afterwards.callback(_switch, trainer, trainer.strategy)
-                _switch(trainer, _single_device(package, trainer, evaluate.__name__))
-            if dist.group.WORLD in _added_groups:  # torchmetrics would add up all ranks' results
-                afterwards.callback(setattr, dist.group, "WORLD", dist.group.WORLD)
-                dist.group.WORLD = None
+        is_divided = not trainer._accelerator_connector.use_distributed_sampler
+        with _noting_group(trainer), contextlib.ExitStack() as afterwards:
+            if trainer in _single_trainers and not (is_divided or _has_parts((args, kwargs))):
+                alone = afterwards.enter_context(contextlib.ExitStack())
+                if trainer.world_size > 1:
+                    alone.callback(_switch, trainer, trainer.strategy)
+                    _switch(trainer, _single_device(package, trainer, evaluate.__name__))
+                _narrow_added_group(alone)
+                afterwards.enter_context(_watching(package, trainer, evaluate.__name__, alone))
             return evaluate(trainer, *args, **kwargs)
 
     return evaluate_alone
 
 
-def _divides_samples(trainer: Any, arguments: Any) -> bool:
+@contextlib.contextmanager
+def _watching(
+    package: str, trainer: Any, method: str, alone: contextlib.ExitStack
+) -> Iterator[None]:
+    """Keep the metrics of an evaluation on one device right. Closing `alone` restores all ranks."""
+    metric_class = importlib.import_module("torchmetrics").Metric
+    updates_before: dict[Any, int] = {}
+
+    def rejoin_for_parts(*_: Any) -> None:
+        # The loaders of a LightningDataModule, or of the model's hooks, exist only now.
+        if _has_parts(getattr(trainer, f"{method.replace('validate', 'val')}_dataloaders")):
+            alone.close()
+            trainer.strategy.setup_environment()
+
+    def note_metrics(
+        _: Any, module: Any, batch: Any, index: int, *others: Any, **named: Any
+    ) -> None:
+        if index == 0 and dist.group.WORLD in _added_groups.values():
+            for part in module.modules():
+                if isinstance(part, metric_class):
+                    updates_before.setdefault(part, part.update_count)
+
+    def cache_metrics(*_: Any, **named: Any) -> None:
+        # A metric that is first computed after the call would add up the ranks' equal states.
+        for metric, count in updates_before.items():
+            if metric.update_count > count:
+                with contextlib.suppress(Exception):  # the program may never ask for it
+                    metric.compute()
+
+    stage = method.replace("validate", "validation")
+    hooks = {f"on_{stage}_start": rejoin_for_parts, f"on_{stage}_batch_start": note_metrics}
+    callbacks = importlib.import_module(f"{package}.callbacks")
+    watcher = callbacks.LambdaCallback(teardown=cache_metrics, **hooks)
+    trainer.callbacks.append(watcher)
+    try:
+        yield
+    finally:
+        trainer.callbacks[:] = [other for other in trainer.callbacks if other is not watcher]
+
+
+def _has_parts(loaders: Any) -> bool:
     """Return whether the program divides the samples itself, so that metrics need all ranks."""
-    loaders = tree_leaves(arguments)
+    loaders = tree_leaves(loaders)
     loaders += [getattr(loader, "batch_sampler", None) for loader in loaders]
     samplers = [getattr(loader, "sampler", None) for loader in loaders]
-    has_parts = any(isinstance(x, DistributedSampler) and x.num_replicas > 1 for x in samplers)
-    return has_parts or not trainer._accelerator_connector.use_distributed_sampler
+    return any(isinstance(x, DistributedSampler) and x.num_replicas > 1 for x in samplers)
 
 
 def _single_device(package: str, trainer: Any, method: str) -> Any:
@@ -118,7 +186,7 @@ def _single_device(package: str, trainer: Any, method: str) -> Any:
         backends.say(
             f"Trainer.{method}() runs on one device, so a rank that calls it gets all samples. To "
             f"divide them among the ranks, pass devices={trainer.num_devices} and "
-            f"num_nodes={trainer.num_nodes}, or set PL_TRAINER_NUM_NODES={trainer.num_nodes}"
+            f"num_nodes={trainer.num_nodes}, or set PL_TRAINER_STRATEGY=ddp"
         )
     return importlib.import_module(f"{package}.strategies").SingleDeviceStrategy(
         accelerator=trainer.accelerator,
@@ -134,12 +202,13 @@ def _switch(trainer: Any, strategy: Any) -> None:
 
 
 def without_defaults_of_cli(instantiate: Callable[..., Any]) -> Callable[..., Any]:
-    """LightningCLI passes every default, which would override the ranks in PL_TRAINER_*."""
+    """LightningCLI passes every default, which would override the ranks of `hpcai torch`."""
 
     @functools.wraps(instantiate)
     def instantiate_on_all_ranks(cli: Any, config: dict[str, Any], callbacks: Any) -> Any:
         for name, default in (("devices", "auto"), ("num_nodes", 1)):
-            if config.get(name) == default and f"PL_TRAINER_{name.upper()}" in os.environ:
+            is_set_elsewhere = name in start.trainer_defaults or name in _asked_of({})
+            if config.get(name) == default and is_set_elsewhere:
                 del config[name]
         return instantiate(cli, config, callbacks)
 

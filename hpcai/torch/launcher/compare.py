@@ -51,6 +51,8 @@ def run(world: Communicator) -> None:
     start.ignoring_master_addr.add(os.getpid())
     # The lossless codec would compress the benchmark's zeros to nothing.
     os.environ.setdefault("HPCAI_LOSSLESS", "0")
+    if os.environ["MASTER_ADDR"] == "127.0.0.1":  # else Gloo listens at the host's address
+        os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
     dist.init_process_group("hpcai")
     show = functools.partial(print, flush=True) if world.rank == 0 else lambda text: None
     show(f"{'your nodes':<28}{'gloo':>12}{'hpcai':>12}{'gloo / hpcai':>15}")
