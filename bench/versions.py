@@ -165,13 +165,12 @@ def serve(address: str, kind: str, *options: str) -> None:
 
 def answer(comm: Any, address: str, call: Callable[[], Any]) -> None:
     """Time as many calls as each line asks for, until the other end closes."""
-    import numpy as np
 
     connection = socket.socket(socket.AF_UNIX)
     connection.connect(address)
     begin = perf_counter()
     call()
-    warm = max(1, int(comm.allreduce(np.array([WARM_S / (perf_counter() - begin)]), "min")[0]))
+    warm = max(1, int(comm.allreduce(WARM_S / (perf_counter() - begin), "min")))
     while line := connection.recv(100):
         for _ in range(warm):
             call()

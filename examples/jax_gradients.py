@@ -27,8 +27,7 @@ def moments(a, x):
 
 for _ in range(200):
     x = rng.normal(0, 0.5 / np.sqrt(a.real), 1000)  # from |psi|^2
-    # np.array: JAX's arrays are read-only
-    energy, log_derivative, product = comm.allreduce(np.array(moments(a, x)), "mean")
+    energy, log_derivative, product = comm.allreduce(np.array(moments(a, x)), "mean", out="new")
     a -= 0.5 * (product - log_derivative * energy)  # the same complex gradient on every rank
 if comm.rank == 0:
     print(f"{comm.size} ranks: energy {energy.real:.2f} at a = {a:.3f}")

@@ -24,13 +24,15 @@ class Tensor:
     def __dlpack__(self, **how: Any) -> Any: ...
 
 comm, x = hpcai.init(), Tensor()
-x = comm.allreduce(x)
+comm.allreduce(x)
+x = comm.allreduce(x, out=x)
+number: float = comm.allreduce(0.5) + 1
 x = comm.broadcast(x)
 x = comm.iallreduce(x).wait()
 x = comm.reduce_scatter(x)
-x = comm.allgather(x)
+x = comm.allgather(x, out="new")
 comm.allgather(0.5)
-x = comm.alltoall(x)
+x = comm.alltoall(x, out="new")
 x = comm.adopt(x)
 comm.send(x, 1)
 x = comm.recv(x, 1)

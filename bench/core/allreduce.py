@@ -234,7 +234,7 @@ def candidate(comm: Communicator, name: str, x: Array, op: str, torch: Any) -> C
 
         def copies() -> None:
             np.copyto(beside, x)
-            np.copyto(x, comm.allreduce(beside, op))
+            np.copyto(x, comm.allreduce(beside, op, out=beside))
 
         return copies
     if name == "ring":
@@ -264,7 +264,7 @@ def check(comm: Communicator, x: Array, call: Callable[[], Any], op: str) -> int
     known = KnownValues(ALLREDUCE, x.size, x.dtype, comm.rank, comm.size, op)
     known.fill(x)
     call()
-    return int(comm.allreduce(np.array([known.count_wrong(x)]))[0])
+    return comm.allreduce(int(known.count_wrong(x)))
 
 
 def roofline(comm: Communicator, x: Array, op: str) -> Callable[[], Any] | None:

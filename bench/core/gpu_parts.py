@@ -62,7 +62,7 @@ def all_reduce_s(comm: Communicator, xp: Any, nbytes: int, calls: int) -> float:
         device.synchronize(x)
         comm.barrier()
         spent = (time.perf_counter() - begin) / count
-    _require_equal(comm.allreduce(x), comm.size**2)
+    _require_equal(comm.allreduce(x, out=x), comm.size**2)
     return spent
 
 

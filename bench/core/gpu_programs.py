@@ -142,7 +142,7 @@ def checked(rank: Rank, programs: dict[str, Program]) -> Iterator[Row]:
         device.import_cupy().cuda.Device().synchronize()
         largest = max(np.abs(expected).max() for _, expected in results)
         errors = [np.abs(x.tolist() - expected).max() / largest for x, expected in results]
-        error = float(rank.comm.allreduce(np.array(errors), "max").max())
+        error = float(rank.comm.allreduce(np.array(errors), "max", out="new").max())
         yield Row(name, f"off by {error:.1e} at most", f"{tolerance:g}", error <= tolerance)
 
 

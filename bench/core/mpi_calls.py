@@ -170,7 +170,7 @@ def allgatherv(comm: Communicator, world: Any, n: int, is_known: bool = False) -
 def alltoallv(comm: Communicator, world: Any, n: int, is_known: bool = False) -> Sides:
     counts = np.linspace(n / 2, 3 * n / 2, comm.size) // comm.size
     sent = np.roll(counts, comm.rank).astype(np.int64)
-    received = comm.alltoall(sent.copy())
+    received = comm.alltoall(sent, out="new")
     x = values(comm, sent.sum())
     out = values(comm, received.sum())
 

@@ -8,8 +8,6 @@ from collections.abc import Mapping
 from time import perf_counter
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
-
 from hpcai.bench.timing import Referee, Work, rounds_of
 
 if TYPE_CHECKING:
@@ -49,7 +47,7 @@ def slowest_rank_seconds(comm: Communicator, call: Work, calls: int = 1) -> floa
 
 def max_over_ranks(comm: Communicator, value: float) -> float:
     """Return the largest of the ranks' values. Collective."""
-    return float(comm.allreduce(np.array([value]), "max")[0])
+    return comm.allreduce(float(value), "max")
 
 
 def medians(times: Mapping[Any, list[float]], scale: float = 1.0) -> dict[Any, float]:

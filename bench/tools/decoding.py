@@ -170,7 +170,7 @@ def speed(comm: Communicator, options: argparse.Namespace) -> None:
                 if name in together or comm.rank == 0:
                     times[name, count].append(sides[name](prompts[:count]))
                 comm.barrier()
-        weights = comm.allreduce(np.array([engine.weight_bytes]))[0]
+        weights = comm.allreduce(engine.weight_bytes)
         if comm.rank == 0:
             print_speeds(form, times, weights, comm.size, array.nbytes)
 

@@ -138,22 +138,22 @@ def planted(flip: Flip) -> Iterator[list[int]]:
         return result
 
     def allreduce(self: Communicator, x: Any, *more: Any, **named: Any) -> Any:
-        is_gradient = x.dtype == np.float32
+        is_gradient = getattr(x, "dtype", None) == np.float32
         if is_gradient and flip.kind == "unchecked payload" and due("payload"):
             strike(x)
-        originals["allreduce"](self, x, *more, **named)
+        result = originals["allreduce"](self, x, *more, **named)
         if is_gradient and due("received"):
             strike(x)
-        return x
+        return result
 
     def exchange(name: str) -> Callable[..., Any]:
-        def call(self: Communicator, x: Any) -> Any:
-            originals[name](self, x)
+        def call(self: Communicator, x: Any, out: Any = None) -> Any:
+            result = originals[name](self, x, out)
             is_targeted = flip.kind in ("payload", "received") and x.nbytes > 16 * self.size
             if is_targeted and due(flip.kind):
                 # the row from another rank
                 strike(x[(self.rank + 1 + flip.bit % (self.size - 1)) % self.size])
-            return x
+            return result
 
         return call
 
@@ -330,7 +330,7 @@ def cost(steps: int) -> None:
             statistics.median(times[kind])
             for kind in ("plain", "unchecked", "within unchecked", "checked")
         ]
-        plain, unchecked, within, checked = comm.allreduce(np.array(medians), "mean")
+        plain, unchecked, within, checked = comm.allreduce(np.array(medians), "mean", out="new")
         shares = [
             f"{(checked - plain + (every - 1) * within) / every / plain:.1%}" for every in rates
         ]

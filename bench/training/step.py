@@ -431,7 +431,7 @@ def torch_step(
             loss = torch.nn.functional.cross_entropy(logits, labels)
         loss.backward()
         optimizer.step()
-        return comm.allreduce(np.array([loss.item()]), "mean")[0]
+        return comm.allreduce(loss.item(), "mean")
 
     return step
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
-from hpcai.comm import threads
+from hpcai.comm import taking_out, threads
 from hpcai.comm.algorithms import schedule, to_owners
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import Call
@@ -112,10 +112,11 @@ class RecordingRank(SilentRank):
         """Return zeros, since no other rank fills its part."""
         return xp.zeros(shape, dtype)
 
-    def allreduce(self, x: Array, op: str = "sum", *, algorithm: str = "auto") -> Array:
+    @taking_out
+    def allreduce(self, x: Array, op: str = "sum", *, algorithm: str = "auto") -> None:
         """Record an all-reduce."""
         with self._recording("allreduce", x, op, algorithm=algorithm):
-            return x
+            pass
 
     def reduce_scatter(self, x: Array, op: str = "sum") -> Array:
         """Record a reduce-scatter."""
@@ -127,10 +128,11 @@ class RecordingRank(SilentRank):
         with self._recording(kind, x, op, algorithm, may_round=True):
             pass
 
-    def allgather(self, x: Array) -> Array:
+    @taking_out
+    def allgather(self, x: Array) -> None:
         """Record an all-gather."""
         with self._recording("allgather", x):
-            return super().allgather(x)
+            super().allgather(x)
 
     def compressed_mean(
         self, call: CompressedCall, runs: Sequence[Array], residual: Array | None, key: int = 0
@@ -143,10 +145,11 @@ class RecordingRank(SilentRank):
         self.log.spent_s += perf_counter() - start_s - coding_s
         return coding_s
 
-    def alltoall(self, x: Array) -> Array:
+    @taking_out
+    def alltoall(self, x: Array) -> None:
         """Record an all-to-all."""
         with self._recording("alltoall", x):
-            return super().alltoall(x)
+            super().alltoall(x)
 
     def broadcast(self, x: Array, root: int = 0) -> Array:
         """Record a broadcast. Its root changes no cost."""

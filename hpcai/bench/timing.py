@@ -69,5 +69,6 @@ def rounds_of(
             if uncounted:
                 local_seconds(comm, sides[name], uncounted, clock, prepare_call)
             seconds[name] = local_seconds(comm, sides[name], inner, clock, prepare_call)
-        slowest_s = comm.allreduce(np.array([seconds[name] for name in sides]), "max")
+        slowest_s = np.array([seconds[name] for name in sides])
+        comm.allreduce(slowest_s, "max")
         yield dict(zip(sides, slowest_s.tolist(), strict=True))

@@ -189,7 +189,7 @@ def assemble(
     filled = Destinations(streams.as_one_part(share.size), destinations)
     step = WINDOW_BYTES // share.itemsize
     for start in range(0, share.size, step):
-        values = comm.allreduce(terms[start : start + step].copy()).view(share.dtype)
+        values = comm.allreduce(terms[start : start + step], out="new").view(share.dtype)
         if copies:
             values *= 1 / copies
         filled.put(Block("", ((start, start + values.size),), values))

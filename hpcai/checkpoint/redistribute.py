@@ -129,7 +129,7 @@ def _broadcast_in_turn(comm: Communicator, window: list[Block]) -> Iterator[Bloc
     has_window[comm.rank] = bool(window)
     joined = np.concatenate([block.values.reshape(-1) for block in window] or [np.empty(0)])
     header = [(block.name, block.box) for block in window], joined.size, joined.dtype
-    for sender in np.flatnonzero(comm.allreduce(has_window)).tolist():
+    for sender in np.flatnonzero(comm.allreduce(has_window, out=has_window)).tolist():
         contents, size, dtype = comm.broadcast_object(header, sender)
         values = comm.broadcast(joined if sender == comm.rank else np.zeros(size, dtype), sender)
         for name, box in contents:

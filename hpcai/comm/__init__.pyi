@@ -16,6 +16,7 @@ from hpcai.comm.base.tuning_cache import machine as machine
 from hpcai.comm.base.votes import any_true as any_true
 from hpcai.comm.base.votes import first as first
 from hpcai.comm.calls import message as message
+from hpcai.comm.calls.in_place import taking_out as taking_out
 from hpcai.comm.calls.message import MESSAGE_BYTES as MESSAGE_BYTES
 from hpcai.comm.calls.message import Inbox as Inbox
 from hpcai.comm.calls.message import send_bare as send_bare

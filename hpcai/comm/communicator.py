@@ -20,7 +20,7 @@ import math
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar, cast, overload
 
 import numpy as np
 
@@ -31,6 +31,7 @@ from hpcai.comm.base.levels import Levels, split_levels
 from hpcai.comm.base.protocols import Pending, Transport
 from hpcai.comm.calls import arrays, message, objects, operands, rooted_calls, scalars, uneven_calls
 from hpcai.comm.calls.borrowed import BorrowedRequest
+from hpcai.comm.calls.in_place import IN_PLACE, Immutable, InPlace
 from hpcai.comm.checking import checks, hints
 from hpcai.comm.checking.checks import CallRecord
 from hpcai.comm.executors import cost_model, explain
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
     from hpcai.comm.gpu.wire_tables import WireMean
 
 T = TypeVar("T")
+Value = TypeVar("Value", bound=Immutable)
 
 # torch.compile must not trace into calls that communicate; see common/eager.py.
 eager.methods()(Background)
@@ -103,7 +105,8 @@ class Communicator:
     >>> from hpcai.comm import threads
     >>> def program(comm):
     ...     x = np.full(3, comm.rank + 1.0)
-    ...     return comm.allreduce(x).tolist()
+    ...     comm.allreduce(x)
+    ...     return x.tolist()
     >>> threads.run(2, program)
     [[3.0, 3.0, 3.0], [3.0, 3.0, 3.0]]
     """
@@ -351,8 +354,8 @@ class Communicator:
         Cost: a barrier and a copy; later collectives on the copy copy nothing.
 
         >>> from hpcai.comm import threads
-        >>> threads.run(2, lambda comm: comm.allreduce(comm.adopt(np.ones(3))).tolist())
-        [[2.0, 2.0, 2.0], [2.0, 2.0, 2.0]]
+        >>> threads.run(2, lambda comm: comm.adopt(np.ones(3)).tolist())
+        [[1.0, 1.0, 1.0], [1.0, 1.0, 1.0]]
         """
         # An array of PyTorch or JAX is adopted as a view, and returned in its own library.
         if foreign.is_foreign(x):
@@ -499,8 +502,22 @@ class Communicator:
 
     # Collectives on arrays.
 
-    def allreduce(self, x: T, op: Any = "sum", *, out: Any = None, algorithm: str = "auto") -> T:
-        """Reduce `x` over all ranks, in place.
+    @overload
+    def allreduce(  # type: ignore[overload-overlap]
+        self, x: Value, op: Any = "sum", *, out: None = None, algorithm: str = "auto"
+    ) -> Value: ...
+    @overload
+    def allreduce(
+        self, x: object, op: Any = "sum", *, out: None = None, algorithm: str = "auto"
+    ) -> InPlace: ...
+    @overload
+    def allreduce(
+        self, x: T, op: Any = "sum", *, out: T | Literal["new"], algorithm: str = "auto"
+    ) -> T: ...
+    def allreduce(
+        self, x: Any, op: Any = "sum", *, out: Any = None, algorithm: str = "auto"
+    ) -> Any:
+        """Reduce `x` over all ranks, in place unless `out` is given.
 
         Every rank gets the same bytes, and the same input gives the same bytes again.
 
@@ -516,13 +533,15 @@ class Communicator:
                 of integers is right also where their sum would overflow, which wraps as numpy's
                 does; a float sum that overflows gives an infinite mean. A NaN on any rank gives
                 NaN, also for "max" and "min".
-            out: an array of the shape and dtype of `x`, for the result. `x` is then only read.
+            out: an array of the shape and dtype of `x` for the result, or "new" for a new array in
+                the library of `x`. Unless `out` is `x`, `x` is then only read.
             algorithm: "node" (shared memory), "hierarchical" (shared memory on each node, a ring
                 between them), "halving_doubling" (the same with log2 N rounds between N nodes),
                 "ring" (messages through all ranks), "mpi" for the library's own MPI_Allreduce,
                 "nccl" for NVIDIA's library; "auto" is $HPCAI_ALGORITHM if set, else chosen from
                 the layout, the size and the tuning file: untuned, "node" where ranks share memory.
-        Returns: `x`, or `out`. For a number or an array of JAX, which cannot change, a new one.
+        Returns: `out`. Without it, a constant whose every use raises TypeError; but for a number or
+            an array of JAX, which cannot change, a new one.
         Raises: TypeError (no plain numpy array, or a dtype that is not listed), ValueError
             (elements overlap, read-only, unknown op or algorithm), RankMismatch (ranks disagree),
             StallError (a rank missed the timeout), RankFailed (a rank ended).
@@ -532,9 +551,10 @@ class Communicator:
         """
         if algorithm == "auto":
             algorithm = self._preferred
-        # The inlined call below knows neither a named algorithm nor `out`.
-        if algorithm != "auto" or out is not None:
-            return self.collective("allreduce", x, op, 0, algorithm, out)
+        # The inlined call below knows neither a named algorithm nor a second array.
+        if algorithm != "auto" or (out is not None and out is not x):
+            result = self.collective("allreduce", x, op, 0, algorithm, out)
+            return IN_PLACE if out is None and not operands.is_immutable(x) else result
         # `collective` is inlined: one more Python call would add a sixth to a short all-reduce.
         try:
             status = self._fast_path("allreduce", x, op, 0)
@@ -546,23 +566,26 @@ class Communicator:
             if type(x) in (float, int):
                 return scalars.collective(self, "allreduce", x, op, 0)
             on_gpu = self.dispatch.repeat_on_gpu
-            if on_gpu and status == NOT_HERE and on_gpu("allreduce", x, op, 0, algorithm, None):
-                return x
-            return self._checked(status, "allreduce", x, op, 0, algorithm, out)
-        return x
+            if not (on_gpu and status == NOT_HERE and on_gpu("allreduce", x, op, 0, "auto", None)):
+                result = self._checked(status, "allreduce", x, op, 0, algorithm, out)
+                if operands.is_immutable(x):
+                    return result
+        return IN_PLACE if out is None else x
 
     def collective(self, kind: str, x: T, op: Any, root: int, algorithm: str, out: Any = None) -> T:
-        """Internal: run an ordinary collective, by the fast path if possible."""
+        """Internal: run an ordinary collective, by the fast path if possible; return its result."""
+        # `out=x` means in place; but the `out` of a reduce-scatter has room for one chunk only.
+        second = None if out is x and kind != "reduce_scatter" else out
         # The fast path does not enter the guard. So if a signal handler raises within it, the guard
         # must be told that this rank has left a call half-way.
         try:
-            status = self._fast_path(kind, x, op, root, out) if algorithm == "auto" else NOT_HERE
+            status = self._fast_path(kind, x, op, root, second) if algorithm == "auto" else NOT_HERE
         except BaseException as error:
             self.dispatch.note_interruption(error)
             raise
         if status:
             on_gpu = self.dispatch.repeat_on_gpu
-            if not (on_gpu and status == NOT_HERE and on_gpu(kind, x, op, root, algorithm, out)):
+            if not (on_gpu and status == NOT_HERE and on_gpu(kind, x, op, root, algorithm, second)):
                 return self._checked(status, kind, x, op, root, algorithm, out)
         return x if out is None else out
 
@@ -616,8 +639,11 @@ class Communicator:
         if self.dispatch.complete(status, kind, x, op, root, out):
             return x if out is None else out
         result: T = out
-        if out is None:
+        is_own_out = out is x and kind != "reduce_scatter" and not operands.is_immutable(x)
+        if out is None or is_own_out:
             result = arrays.in_place(self, kind, x, op, root, algorithm)
+        elif operands.is_new(out):
+            result = arrays.to_new(self, kind, x, op, root, algorithm)
         else:
             arrays.to_out(self, kind, x, op, root, algorithm, out)
         return result
@@ -640,11 +666,8 @@ class Communicator:
             request = self.iallreduce(borrowed.view, op, algorithm=algorithm)
             return cast(Request, BorrowedRequest(request, borrowed))
         executor = of_this_thread() if self.transport.serves_threads() else Deferred()
-        reduce = partial(self.allreduce, algorithm=algorithm)
-        # `allreduce` refuses a strided vector in place, but accepts one as `out`.
-        if checks.needs_c_order("allreduce", x):
-            reduce = partial(reduce, out=x)  # which may be a strided vector
-        return Request(executor, reduce, x, op)
+        out = None if operands.is_immutable(x) else x
+        return Request(executor, partial(self.allreduce, out=out, algorithm=algorithm), x, op)
 
     @exclusive
     def compressed_mean(
@@ -702,12 +725,12 @@ class Communicator:
 
         Args:
             x, op: as for `allreduce`.
-            out: an array with as many elements as the chunk, which is written and returned. `x` is
-                then only read.
+            out: an array with as many elements as the chunk, which is written and returned, or
+                "new". `x` is then only read.
             algorithm: "auto", "node", "ring", or "nccl" on GPUs.
         Returns: the view `x.reshape(-1)[comm.chunk(x.size)]`. With several axes that are not in C
-            order it is a copy, which is read-only in numpy, and comes with a warning in PyTorch.
-            Such an array on a GPU needs `out`.
+            order it is a read-only copy, in PyTorch an inference tensor. Such an array on a GPU
+            needs `out`.
         Raises: as `allreduce`.
         Cost: half of `allreduce`.
         """
@@ -731,10 +754,16 @@ class Communicator:
         self.dispatch.complete(chunk, "reduce_scatter", x, op, 0, None)  # raises if it has failed
         return arrays.reduce_scatter(self, x, op, algorithm)
 
+    @overload
+    def allgather(self, x: Immutable, out: None = None, *, algorithm: str = "auto") -> Any: ...
+    @overload
+    def allgather(self, x: object, out: None = None, *, algorithm: str = "auto") -> InPlace: ...
+    @overload
+    def allgather(self, x: T, out: T | Literal["new"], *, algorithm: str = "auto") -> T: ...
     def allgather(self, x: Any, out: Any = None, *, algorithm: str = "auto") -> Any:
-        """Gather all ranks' chunks of `x`, in place.
+        """Gather all ranks' chunks of `x` in place, or with `out` all ranks' `x`.
 
-        Each rank has written its own chunk, `x.reshape(-1)[comm.chunk(x.size)]`. After
+        In place, each rank has written its own chunk, `x.reshape(-1)[comm.chunk(x.size)]`. After
         `reduce_scatter` this completes an allreduce. Row r of a (size, k) array is rank r's chunk,
         also in Fortran order, which costs a copy; to gather the columns of such an array, pass
         `x.T`.
@@ -742,19 +771,23 @@ class Communicator:
         Args:
             x: array of any dtype without Python objects; equal shape and dtype on all
                 ranks.
-            out: the full array, with `size` times the elements of `x`. Then `x` is only
-                this rank's part.
+            out: the full array, with `size` times the elements of `x`, or "new" for a new array
+                (size, *x.shape). Unless `out` is `x`, `x` is then only this rank's part.
             algorithm: "auto", "node", "ring", or "nccl" on GPUs.
-        Returns: `x`, or `out`. For a number, the list of all ranks' numbers. An array without axes
+        Returns: as `allreduce`. For a number, the list of all ranks' numbers. An array without axes
             is only read, and gives a new array of all ranks' values.
         Raises: as `allreduce`.
         Cost: between N nodes, n(N-1)/N elements leave each node.
         """
         # An array without axes, such as a loss, has no room for the other ranks' values, unless
         # `out` has. A numpy number has no axes either, but must give a list, as Python's do.
-        if out is None and getattr(x, "ndim", 1) == 0 and not scalars.is_number(x):
-            return arrays.allgather_value(self, x, algorithm)
-        return self.collective("allgather", x, "", 0, algorithm, out)
+        if getattr(x, "ndim", 1) == 0 and not scalars.is_number(x):
+            if out is None:
+                return arrays.allgather_value(self, x, algorithm)
+            if out is x:
+                x = x[...]  # a second view, so that `out` is checked for room
+        result = self.collective("allgather", x, "", 0, algorithm, out)
+        return IN_PLACE if out is None and result is x else result
 
     def broadcast(self, x: T, root: int = 0, *, out: Any = None, algorithm: str = "auto") -> T:
         """Copy `x` from rank `root` to all ranks, in place.
@@ -765,12 +798,18 @@ class Communicator:
             root: the rank whose values are copied; equal on all ranks.
             out: as for `allreduce`.
             algorithm: "auto", "node" or "ring".
-        Returns: as `allreduce`.
+        Returns: `x`, or `out`. For a number or an array of JAX, a new one.
         Raises: as `allreduce`; ValueError (root is not a rank).
         Cost: between nodes, at most 2n elements leave a node.
         """
         return self.collective("broadcast", x, "", root, algorithm, out)
 
+    @overload
+    def alltoall(self, x: Value, out: None = None) -> Value: ...  # type: ignore[overload-overlap]
+    @overload
+    def alltoall(self, x: object, out: None = None) -> InPlace: ...
+    @overload
+    def alltoall(self, x: T, out: T | Literal["new"]) -> T: ...
     def alltoall(self, x: Any, out: Any = None) -> Any:
         """Send row r of `x` to rank r and replace it by the row that rank r sends here, in place.
 
@@ -782,7 +821,8 @@ class Communicator:
         Raises: as `allreduce`; ValueError (not one row per rank).
         Cost: x.nbytes (P-1)/P moved per rank; between nodes, one message from each other node.
         """
-        return self.collective("alltoall", x, "", 0, "auto", out)
+        result = self.collective("alltoall", x, "", 0, "auto", out)
+        return IN_PLACE if out is None and result is x else result
 
     def reduce(self, x: T, op: Any = "sum", root: int = 0, *, out: Any = None) -> T | None:
         """Reduce `x` over all ranks, for rank `root` only. `x` is only read.
@@ -803,6 +843,8 @@ class Communicator:
         """
         if self.repeat("reduce", x, op, root, out):
             return out if self.rank == root else None
+        if operands.is_new(out):
+            out = None
         # The test of the type comes first, since it is the cheapest and settles most calls. With
         # `out`, a number counts as an array without axes, so that the result has a dtype.
         if type(x) is not np.ndarray and out is None and scalars.is_number(x):
@@ -831,6 +873,8 @@ class Communicator:
         """
         if self.repeat("gather", x, "", root, out):
             return out if self.rank == root else None
+        if operands.is_new(out):
+            out = None
         # The same test as in `reduce`.
         if type(x) is not np.ndarray and out is None and scalars.is_number(x):
             # As objects, numbers keep their types, which may differ between ranks.

@@ -378,8 +378,8 @@ def _try_transfers(comm: Communicator, xp: Any) -> float:
                 request.wait()
             _require_equal(comm, received, peer_values, "messages")
         x = comm.adopt(xp.asarray(own_values))
-        _require_equal(comm, comm.allreduce(x), own_values + peer_values, "sums")
-    return seconds_of(comm, lambda: device.synchronize(comm.allreduce(x)))
+        _require_equal(comm, comm.allreduce(x, out=x), own_values + peer_values, "sums")
+    return seconds_of(comm, lambda: device.synchronize(comm.allreduce(x, out=x)))
 
 
 def _try_library_collectives(comm: Communicator, xp: Any) -> None:

@@ -215,7 +215,7 @@ def measure(
 
 
 def _reduction(comm: Communicator, x: np.ndarray, name: str) -> Work:
-    return lambda: device.synchronize(comm.allreduce(x, algorithm=name))
+    return lambda: device.synchronize(comm.allreduce(x, algorithm=name, out=x))
 
 
 def show(

@@ -425,7 +425,8 @@ class Embeddings:
         except HpcaiError as error:
             failure = error
         sent = header[:, 1:].astype(np.int64)
-        codes = self._comm.alltoall(header)[:, 0]  # in place: `header` now has what arrived
+        self._comm.alltoall(header)
+        codes = header[:, 0]
         if (codes == FAILED).any():
             first_error = self._comm.broadcast_object(failure, int(np.argmax(codes == FAILED)))
             raise first_error  # type: ignore[misc]

@@ -185,10 +185,10 @@ def gather_columns(tp: Communicator, y: Array, columns: int | None = None) -> Ar
     """
     if tp.size == 1:
         return y
-    columns = columns or int(tp.allreduce(np.array([y.shape[1]], np.int64))[0])
+    columns = columns or tp.allreduce(int(y.shape[1]))
     widths = np.diff(np.arange(tp.size + 1) * columns // tp.size)
     parts = np.empty((tp.size, len(y), widths.max()), y.dtype)
     parts[tp.rank, :, : y.shape[1]] = y
-    gathered = tp.allgather(parts)
-    unpadded = [part[:, :width] for part, width in zip(gathered, widths, strict=True)]
+    tp.allgather(parts)
+    unpadded = [part[:, :width] for part, width in zip(parts, widths, strict=True)]
     return np.concatenate(unpadded, 1)

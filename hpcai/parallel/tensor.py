@@ -34,7 +34,7 @@ def split(comm: Communicator) -> Split:
 
     def allreduce(x: Array, op: str) -> Array:
         with waiting():
-            return comm.allreduce(x, op)
+            return comm.allreduce(x, op, out=x)
 
     return Split(
         place=comm.rank,
@@ -58,7 +58,8 @@ class _Rows:
         y = buffer((self.comm.size * len(x), *x.shape[1:]), x)
         y[self.comm.rank * len(x) : (self.comm.rank + 1) * len(x)] = x
         with waiting():
-            return self.comm.allgather(y)
+            self.comm.allgather(y)
+        return y
 
     def reduce_scatter(self, params: Params, cache: Cache, x: Array) -> Array:
         """Sum x, (rows, width), over ranks.

@@ -191,7 +191,7 @@ def _traffic_by_node(
     all_rails_bytes = levels.node.allreduce(float(rail_bytes))
     busy_fraction = all_rails_bytes / (levels.rails * rail_bytes) if rail_bytes else 0.0
     local = np.array([_calls_s(calls, link, busy_fraction), all_rails_bytes + world_bytes])
-    return comm.allreduce(local, "max").tolist()
+    return comm.allreduce(local, "max", out=local).tolist()
 
 
 def _calls_s(calls: Sequence[Sent], link: LinkModel, busy_fraction: float = 1.0) -> float:
@@ -383,7 +383,7 @@ def _measure_coding(
         counting.calls.clear()
         seconds = local_seconds(comm, lambda: reducer.reduce(gradient, counting), 1, perf_counter)
         times.append(seconds - sum(call.seconds for call in counting.calls))
-    return float(np.median(comm.allreduce(np.array(times[1:]), "max")))
+    return float(np.median(comm.allreduce(np.array(times[1:]), "max", out="new")))
 
 
 def measure_seconds(comm: Communicator, call: Work, count: int = 1) -> float:

@@ -277,7 +277,7 @@ class GradientReducer:
         for gradients in parts.values():
             layout = flat_layout(gradients.specs)
             own = residuals.flat(residuals.joined(by_name, layout), layout.size)
-            leaves = arena.views(self.comm.allreduce(own), layout)
+            leaves = arena.views(self.comm.allreduce(own, out=own), layout)
             trees.append(gradients.pytree.with_leaves(list(leaves.values())))
         return trees[0] if ROOT in parts else trees
 

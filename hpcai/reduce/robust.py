@@ -107,7 +107,7 @@ def _clipped_mean_into(x: Array, comm: Collectives, limit: float | None) -> Arra
         x[:] = 0
     elif norm > limit:
         x *= limit / norm
-    return comm.allreduce(x, "mean")
+    return comm.allreduce(x, "mean", out=x)
 
 
 def trimmed(f: int) -> Reducer:
@@ -160,7 +160,8 @@ def _by_sorting(name: str, f: int) -> Reducer:
             padded = segment
             if padding:
                 padded = np.concatenate([segment, namespace(x).zeros(padding, x.dtype)])
-            rows = comm.alltoall(padded.reshape(ranks, -1))
+            rows = padded.reshape(ranks, -1)
+            comm.alltoall(rows)
             total, *others = _sorted_rows(rows)[dropped_per_end : ranks - dropped_per_end]
             with np.errstate(all="ignore"):
                 for row in others:

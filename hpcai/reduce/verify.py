@@ -22,6 +22,7 @@ from typing import Any, NamedTuple, NoReturn, cast
 import numpy as np
 import xxhash
 
+from hpcai.comm import taking_out
 from hpcai.comm.algorithms import compressed
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import OnNode, split
@@ -314,8 +315,8 @@ class Verified:
     Cost: `allreduce` sends 1.5 times the bytes of a ring, and makes several passes over them.
 
     >>> from hpcai.comm import threads
-    >>> threads.run(2, lambda comm: Verified(comm).allreduce(np.float32([1, comm.rank])).tolist())
-    [[2.0, 1.0], [2.0, 1.0]]
+    >>> threads.run(2, lambda comm: Verified(comm).allreduce(np.ones(2), out="new").tolist())
+    [[2.0, 2.0], [2.0, 2.0]]
     """
 
     def __init__(self, comm: Communicator):
@@ -348,10 +349,9 @@ class Verified:
 
         return levels._replace(node=node, rail=rail, phase=phase)
 
-    def allreduce(self, x: Array, op: str = "sum", *, algorithm: str = "auto") -> Array:
-        """Reduce a C-contiguous array in place, in the order of a node's folds, and return it.
-
-        Collective.
+    @taking_out
+    def allreduce(self, x: Array, op: str = "sum", *, algorithm: str = "auto") -> None:
+        """Reduce a C-contiguous array in place, in the order of a node's folds. Collective.
 
         A cupy array is reduced in a copy in host memory, where the digests are computed.
 
@@ -363,8 +363,10 @@ class Verified:
         if problem := subclass_problem(x):
             raise TypeError(f"Verified.allreduce {problem}")
         if namespace(x) is not np and x.flags.c_contiguous:
-            copy_into(x, self.allreduce(to_host(x), op))
-            return x
+            copy = to_host(x)
+            self.allreduce(copy, op)
+            copy_into(x, copy)
+            return
         if not isinstance(x, np.ndarray) or not x.flags.c_contiguous or not x.flags.writeable:
             raise ValueError("Verified.allreduce expected a writeable, C-contiguous numpy array")
         if op not in _FOLDS or (op == "mean" and x.dtype.kind in "biu"):
@@ -377,7 +379,6 @@ class Verified:
         length = max(SEGMENT_BYTES // x.itemsize, 1024 * self.size)
         for start in range(0, flat.size, length):
             self._reduce_segment(flat[start : start + length], op)
-        return x
 
     def _reduce_segment(self, segment: Array, op: str) -> None:
         """Reduce each chunk on two ranks, compare their results, and gather the chunks.
@@ -415,27 +416,25 @@ class Verified:
 
     def reduce_scatter(self, x: Array, op: str = "sum") -> Array:
         """Run `allreduce`, and return this rank's chunk."""
-        return self.allreduce(x, op).reshape(-1)[self.comm.chunk(x.size)]
+        return self.allreduce(x, op, out=x).reshape(-1)[self.comm.chunk(x.size)]
 
     def broadcast(self, x: Array, root: int = 0) -> Array:
         """Call Communicator.broadcast, and check the received array."""
         payloads = [x if rank == root else np.empty(0) for rank in range(self.size)]
         local_digest = digest(payloads[self.rank])
         self.comm.broadcast(x, root)
-        self._require_intact(
-            payloads, self.comm.allgather(_digest_rows([local_digest] * self.size))
-        )
+        self._require_intact(payloads, self._digests_of_all(local_digest))
         return x
 
-    def alltoall(self, x: Array) -> Array:
+    @taking_out
+    def alltoall(self, x: Array) -> None:
         """Call Communicator.alltoall, and check the received rows."""
         self._exchange(x, [digest(row) for row in x])
-        return x
 
-    def allgather(self, x: Array) -> Array:
+    @taking_out
+    def allgather(self, x: Array) -> None:
         """Call Communicator.allgather, and check the received chunks."""
         self._gather(x, digest(x.reshape(-1)[self.comm.chunk(x.size)]))
-        return x
 
     def compressed_mean(
         self, call: CompressedCall, runs: Sequence[Array], residual: Array | None, key: int = 0
@@ -453,7 +452,7 @@ class Verified:
             executor.run(routine, 1, tuple(arrays), call.kind, key)
         sent = [digest(np.array(digests, "S")) for digests in transport.sent]
         received = [np.array(digests, "S") for digests in transport.received]
-        self._require_intact(received, self.comm.alltoall(_digest_rows(sent)))
+        self._require_intact(received, self.comm.alltoall(_digest_rows(sent), out="new"))
         return executor.coding_s
 
     def _run_step(self, step: OnNode, x: Array, *_: Any) -> bool:
@@ -481,12 +480,16 @@ class Verified:
 
     def _exchange(self, rows: Array, digests: list[str]) -> None:
         self.comm.alltoall(rows)
-        self._require_intact(list(rows), self.comm.alltoall(_digest_rows(digests)))
+        self._require_intact(list(rows), self.comm.alltoall(_digest_rows(digests), out="new"))
 
     def _gather(self, x: Array, local_digest: str) -> None:
-        flat = self.comm.allgather(x).reshape(-1)
+        self.comm.allgather(x)
+        flat = x.reshape(-1)
         chunks = [flat[self.comm.chunk(x.size, rank)] for rank in range(self.size)]
-        self._require_intact(chunks, self.comm.allgather(_digest_rows([local_digest] * self.size)))
+        self._require_intact(chunks, self._digests_of_all(local_digest))
+
+    def _digests_of_all(self, local_digest: str) -> Array:
+        return self.comm.allgather(_digest_rows([local_digest])[0], out="new")
 
     def _require_intact(self, payloads: list[Array], expected: Array) -> None:
         """Raise SilentCorruption on all ranks if any received payload differs from its digest.
@@ -495,7 +498,7 @@ class Verified:
         """
         actual = _digest_rows([digest(payload) for payload in payloads])
         damaged = (actual != expected).any(1)
-        if not self.comm.allreduce(np.array([damaged.any()]), "max")[0]:
+        if not self.comm.allreduce(np.array([damaged.any()]), "max", out="new")[0]:
             return
 
         senders_by_receiver = self.comm.allgather_object(np.flatnonzero(damaged).tolist())

@@ -147,7 +147,7 @@ class StepExchange:
         # The step's all-reduce had no room for these values, so they are summed separately.
         logged = [new_values.get(name, []) for name in names]
         sums_and_counts = np.array([[sum(values), len(values)] for values in logged], np.float64)
-        totals = comm.allreduce(sums_and_counts).tolist()
+        totals = comm.allreduce(sums_and_counts, out=sums_and_counts).tolist()
         return {name: total / count for name, (total, count) in zip(names, totals, strict=True)}
 
 

@@ -108,7 +108,8 @@ def sum_reports(
             for report in reports
         ]
     )
-    sums = comm.allreduce(np.concatenate([table.reshape(-1), reports[-1].votes]))
+    sums = np.concatenate([table.reshape(-1), reports[-1].votes])
+    comm.allreduce(sums)
     votes = sums[table.size :]
     table = sums[: table.size].reshape(table.shape)
     if not np.isfinite(table).all():

@@ -256,7 +256,7 @@ def _detailed_metrics(training: Training) -> dict[str, Any]:
         return {}
     counts = None
     if evaluation.counts is not None:
-        counts = training.comm.allreduce(evaluation.counts.copy())
+        counts = training.comm.allreduce(evaluation.counts, out="new")
     metrics = class_metrics(counts, training.dataset.class_names)
     if len(evaluation.outputs) > 1:
         metrics = metrics | {"outputs": evaluation.outputs[:MAX_LISTED]}

@@ -129,7 +129,7 @@ def _test_batches(
         sample_indices = to_library(chosen[start:stop], namespace(buffer))
     else:
         sample_indices = namespace(buffer).arange(start, stop)
-    max_samples = int(mesh.dp.allreduce(np.array([len(sample_indices)]), "max")[0])
+    max_samples = mesh.dp.allreduce(len(sample_indices), "max")
     for begin in range(0, max_samples, batch_size):
         if begin and begin % (batch_size * replica.predictor.batches_at_once) == 0:
             between_batches(begin / max_samples)

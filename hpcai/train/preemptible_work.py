@@ -40,7 +40,7 @@ def evaluate(training: Training, dataset: Dataset) -> Evaluation:
 
     def between_batches(done: float) -> None:
         local = np.append(training.job.votes, perf_counter() - began)
-        highest = training.comm.allreduce(local, "max")
+        highest = training.comm.allreduce(local, "max", out=local)
         votes, elapsed_s = highest[:-1], float(highest[-1])
         total_s = elapsed_s / done
         if elapsed_s >= ESTIMATE_AFTER_S and total_s > LONG_EVALUATION_S:
@@ -84,7 +84,7 @@ def save_last_step(training: Training) -> None:
     for callback in training.callbacks:
         callback.after_step(is_due=True)
     with training.replica.together(), training.replica.agreed():
-        _leave_if_asked(training, training.comm.allreduce(training.job.votes.copy()))
+        _leave_if_asked(training, training.comm.allreduce(training.job.votes, out="new"))
 
 
 def _leave_if_asked(training: Training, votes: Array) -> None:

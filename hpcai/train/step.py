@@ -256,7 +256,9 @@ def _reduce_rest(
             return sums
     # tensor-parallel ranks all have the sum
     loss = replica.local_loss if replica.mesh.tp.rank == 0 else 0.0
-    total: list[float] = group.allreduce(np.array([loss, *extra_sums, *weights])).tolist()
+    values = np.array([loss, *extra_sums, *weights])
+    group.allreduce(values)
+    total: list[float] = values.tolist()
     return total
 
 

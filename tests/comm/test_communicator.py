@@ -10,6 +10,7 @@ from hpcai.comm.transport.shared_memory import staging
 from hpcai.comm.watchdog import stacks
 from hpcai.errors import DataError, RankFailed, RankMismatch, UsageError
 from hpcai.ops import native
+from tests.support.collectives import in_place
 from tests.support.nodes import on_nodes
 
 
@@ -157,7 +158,7 @@ def test_split_groups_and_orders():
     def program(comm):
         half = comm.split(comm.rank % 2, key=-comm.rank)
         none = comm.split(None if comm.rank else 0)
-        total = half.allreduce(np.array([float(comm.rank)]))[0]
+        total = in_place(half.allreduce, np.array([float(comm.rank)]))[0]
         return half.rank, half.size, total, none is None
 
     assert threads.run(5, program) == [
@@ -351,7 +352,7 @@ def test_without_shared_memory_its_options_are_refused_and_the_ranks_go_on(monke
             pass
         with pytest.raises(ValueError, match='algorithm="node" needs ranks that share memory'):
             comm.allreduce(np.ones(2), algorithm="node")
-        return comm.allreduce(np.ones(2)).tolist()
+        return in_place(comm.allreduce, np.ones(2)).tolist()
 
     assert threads.run(2, program) == [[2, 2]] * 2
 

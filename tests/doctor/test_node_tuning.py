@@ -15,6 +15,7 @@ from hpcai.common.xp import DTYPES
 from hpcai.doctor import node_tuning
 from hpcai.errors import RankMismatch
 from hpcai.ops import native
+from tests.support.collectives import in_place
 
 pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
 
@@ -72,7 +73,7 @@ def test_shorter_segments_give_the_same_bytes(monkeypatch, ranks, per_domain):
         sums = set()
         for length in (128 * KIB, 8 * KIB, 32 * KIB):
             comm.dispatch.memory.take(Ways(length))
-            sums.add(comm.allreduce(x.copy()).tobytes())
+            sums.add(in_place(comm.allreduce, x.copy()).tobytes())
         return len(sums)
 
     assert threads.run(ranks, program) == [1] * ranks
@@ -108,7 +109,7 @@ def test_auto_leaves_to_mpi_the_sums_of_floats_that_it_has_won(tuned):
         calls.reset_mock()
         values = np.arange(x.size).reshape(x.shape) % 7
         x[...] = values
-        result = comm.allreduce(x, op, **options)
+        result = in_place(comm.allreduce, x, op, **options)
         np.testing.assert_array_equal(result, values * (comm.size if op == "sum" else 1))
         return calls.called
 

@@ -16,6 +16,7 @@ from hpcai.ops import foreign
 from hpcai.reduce.reducers.codec_table import by_name
 from hpcai.reduce.reducers.policy import by_parts, policy
 from tests.support import device, torch_cuda
+from tests.support.collectives import in_place
 from tests.support.command import needs_mpirun, run
 from tests.support.ops.foreign import WithDlpack
 
@@ -53,12 +54,12 @@ def values_of(rank):
 
 
 CALLS = {
-    "allreduce": lambda comm, x: comm.allreduce(x, "mean"),
-    "by a ring": lambda comm, x: comm.allreduce(x, algorithm="ring"),
+    "allreduce": lambda comm, x: in_place(comm.allreduce, x, "mean"),
+    "by a ring": lambda comm, x: in_place(comm.allreduce, x, algorithm="ring"),
     "iallreduce": lambda comm, x: comm.iallreduce(x).wait(),
-    "two halves": lambda comm, x: (comm.reduce_scatter(x), comm.allgather(x))[1],
+    "two halves": lambda comm, x: (comm.reduce_scatter(x), in_place(comm.allgather, x))[1],
     "broadcast": lambda comm, x: comm.broadcast(x, 1),
-    "alltoall": lambda comm, x: comm.alltoall(x),
+    "alltoall": lambda comm, x: in_place(comm.alltoall, x),
     "isend": lambda comm, x: comm.recv(x, 0) if comm.rank else (comm.isend(x, 1).wait(), x)[1],
     "send": lambda comm, x: (comm.send(x, 1 - comm.rank), comm.recv(x, 1 - comm.rank))[1],
 }
@@ -81,7 +82,7 @@ def test_a_change_of_the_chunk_reaches_the_array(make):
         x = make(np.ones(4, np.float32))
         chunk = comm.reduce_scatter(x)
         chunk[...] = namespace(chunk).asarray(np.full(2, comm.rank, np.float32))
-        return to_host(comm.allgather(x).memory).tolist()
+        return to_host(in_place(comm.allgather, x).memory).tolist()
 
     assert threads.run(2, program) == [[0, 0, 1, 1]] * 2
 
@@ -122,7 +123,11 @@ def test_bf16_comes_by_dlpack():
     xp = device.library("cupy")
 
     def program(comm):
-        return comm.allreduce(WithDlpack(xp.asarray(np.ones(4, bfloat16)))).memory.get().tolist()
+        return (
+            in_place(comm.allreduce, WithDlpack(xp.asarray(np.ones(4, bfloat16))))
+            .memory.get()
+            .tolist()
+        )
 
     assert threads.run(2, program) == [[2] * 4] * 2
 
@@ -296,7 +301,7 @@ def test_a_symmetric_array_of_another_library_is_refused_and_the_communicator_go
     def program(comm):
         with pytest.raises(TypeError, match="expected numpy or cupy as xp, got pytest"):
             comm.symmetric_empty(4, xp=pytest)
-        return comm.allreduce(np.ones(1)).tolist()
+        return in_place(comm.allreduce, np.ones(1)).tolist()
 
     assert threads.run(2, program) == [[2]] * 2
 
@@ -308,7 +313,7 @@ def test_a_tensor_of_pytorch():
     def program(comm):
         with pytest.raises(TypeError, match=r"got torch.Tensor, .* use tensor.detach\(\)"):
             comm.allreduce(torch.ones(3, requires_grad=True))
-        return comm.allreduce(torch.ones(3)).tolist()
+        return in_place(comm.allreduce, torch.ones(3)).tolist()
 
     assert threads.run(2, program) == [[2, 2, 2]] * 2
 
@@ -359,12 +364,14 @@ def print_outcomes_of_cuda_tensors():
 
     def on_per_thread_stream(comm):
         with torch_cuda.held_back(), torch.cuda.stream(torch.cuda.Stream()), xp.cuda.Stream.ptds:
-            return comm.allreduce(ones()[::2]).cpu()  # strided, so that it comes by DLPack
+            return in_place(
+                comm.allreduce, ones()[::2]
+            ).cpu()  # strided, so that it comes by DLPack
 
     cases = {
-        "negation": lambda comm: comm.allreduce(torch._neg_view(ones())),
-        "conjugation": lambda comm: comm.allreduce(ones(torch.complex64).conj()),
-        "freed": lambda comm: comm.allreduce(freed()),
+        "negation": lambda comm: in_place(comm.allreduce, torch._neg_view(ones())),
+        "conjugation": lambda comm: in_place(comm.allreduce, ones(torch.complex64).conj()),
+        "freed": lambda comm: in_place(comm.allreduce, freed()),
         "freed gradient": second_mean_of_freed,
         "per-thread stream": lambda comm: on_per_thread_stream(comm).tolist(),
     }

@@ -6,6 +6,7 @@ from hpcai.reduce.buckets import counting
 from hpcai.reduce.buckets.counting import CostRecord, Sent, SilentRank
 from hpcai.reduce.reducers.codec_table import by_name
 from hpcai.reduce.reducers.wire import flat_call
+from tests.support.collectives import in_place
 from tests.support.nodes import on_nodes
 from tests.support.reduce.counting import Clock
 
@@ -16,9 +17,9 @@ def test_calls_on_a_node_are_made_and_recorded():
         node = counted.levels().node
         assert node.broadcast(np.array([comm.rank])).tolist() == [comm.rank % 2]
         assert node.reduce_scatter(np.ones(2)).tolist() == [2]
-        assert node.allreduce(np.ones(3)).tolist() == [2] * 3
-        assert node.alltoall(np.full((2, 2), node.rank)).tolist() == [[0, 0], [1, 1]]
-        assert node.allgather(np.full((2, 1), node.rank)).tolist() == [[0], [1]]
+        assert in_place(node.allreduce, np.ones(3)).tolist() == [2] * 3
+        assert in_place(node.alltoall, np.full((2, 2), node.rank)).tolist() == [[0, 0], [1, 1]]
+        assert in_place(node.allgather, np.full((2, 1), node.rank)).tolist() == [[0], [1]]
         assert {(call.beside, call.level) for call in counted.calls} == {(False, "node")}
         return [call.nbytes for call in counted.calls]
 
@@ -45,12 +46,12 @@ def test_a_silent_rank_receives_its_own_data_from_all_ranks():
         x = np.arange(6.0).reshape(3, 2)
         assert collective(x) is x
         assert x.tolist() == [[2.0, 3.0]] * 3
-    rows = silent.alltoall(np.arange(6.0).reshape(3, 2))
+    rows = in_place(silent.alltoall, np.arange(6.0).reshape(3, 2))
     rows[1] += 1
-    assert silent.allgather(rows).tolist() == [[0.0, 1.0], [3.0, 4.0], [4.0, 5.0]]
+    assert in_place(silent.allgather, rows).tolist() == [[0.0, 1.0], [3.0, 4.0], [4.0, 5.0]]
     whole = np.arange(3.0)
-    assert silent.allreduce(whole) is whole
-    assert silent.broadcast(whole) is silent.allgather(whole) is whole
+    assert silent.allreduce(whole, out=whole) is whole
+    assert silent.broadcast(whole) is silent.allgather(whole, out=whole) is whole
     assert silent.reduce_scatter(whole).tolist() == [1.0]
     assert whole.tolist() == [0.0, 1.0, 2.0]
 
@@ -75,7 +76,7 @@ def test_seconds_of_coding_and_communication_are_separated_exactly(monkeypatch):
     assert (cost.count, cost.coding_s, Sent("allgather", 8).seconds) == (0, 0.0, 0.0)
     for turn in (1, 2):
         with cost.of(FakeComm(), "auto") as counted:
-            clock.passes(16, counted.allreduce(row))
+            clock.passes(16, in_place(counted.allreduce, row))
             counted.compressed_mean(flat_call("int8", (), 2), [row], None)
         assert cost.calls == [Sent("allreduce", 8, 8.0), Sent("int8", 260, 2.0)]
         assert cost.count == turn

@@ -13,6 +13,7 @@ from hpcai.errors import RankMismatch
 from hpcai.ops.wire import BITS
 from hpcai.reduce import GradientArrays, GradientEngine
 from tests.support import device
+from tests.support.collectives import in_place
 from tests.support.comm.executor import let_threads_take_gpus, run_on_gpus
 
 pytestmark = [pytest.mark.slow, device.only_standin]
@@ -163,7 +164,9 @@ def test_short_arrays_and_the_warmup_are_exact(xp, monkeypatch, route):
         found = []
         for step in range(3):
             whole = [x.round() for x in gradients(comm, step, ("f4", bfloat16))]
-            exact = [comm.allreduce(x.astype("f4"), "mean").astype(x.dtype) for x in whole]
+            exact = [
+                in_place(comm.allreduce, x.astype("f4"), "mean").astype(x.dtype) for x in whole
+            ]
             arrays = GradientArrays(list("abcdefghi"), list(map(library.asarray, whole)))
             if not step:
                 engine.add(0, arrays.describe(), comm, library)

@@ -20,6 +20,7 @@ from hpcai.reduce.buckets.bucket import BucketPart
 from hpcai.reduce.buckets.counting import SilentRank
 from hpcai.reduce.reducers.wire import flat_call
 from tests.support import device
+from tests.support.collectives import in_place
 from tests.support.comm.executor import run_on_gpus
 
 pytestmark = [pytest.mark.slow, device.only_standin]
@@ -118,7 +119,7 @@ def test_residuals_move_between_devices_and_numbers_of_ranks(xp, codec):
         reducer = hpcai.GradientReducer(comm, codec)
         if saved:
             reducer.restore(reducer.read(*saved[0][:2], lambda rank: saved[rank].own))
-        exact = comm.allreduce(np.concatenate(gradients(comm, np)), "mean")
+        exact = in_place(comm.allreduce, np.concatenate(gradients(comm, np)), "mean")
         mean = np.concatenate(list(map(to_host, reducer.mean(gradients(comm, library)))))
         return reducer.save(), exact - mean, np.concatenate(reducer.owed())
 

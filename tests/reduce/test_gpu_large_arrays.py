@@ -7,6 +7,7 @@ import hpcai
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.gpu import memory, peers, workspace
 from tests.support import device
+from tests.support.collectives import in_place
 from tests.support.comm.executor import run_on_gpus
 
 pytestmark = [pytest.mark.slow, device.only_standin]
@@ -131,7 +132,7 @@ def test_one_buffer_grows_and_a_lack_of_memory_is_tried_once(xp, monkeypatch):
     def program(comm):
         for n in (2560, 4096, 2560, 6000, 6000, 4096):
             x = xp.asarray(np.arange(n, dtype="f4") + comm.rank)
-            np.testing.assert_array_equal(comm.allreduce(x).get(), 2 * np.arange(n) + 1)
+            np.testing.assert_array_equal(in_place(comm.allreduce, x).get(), 2 * np.arange(n) + 1)
         blocks = comm.dispatch.device.peers.pool.blocks.values()
         return [block.stride for block in blocks if block.stride > peers.SEGMENT_BYTES]
 

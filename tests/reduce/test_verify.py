@@ -19,6 +19,7 @@ from hpcai.reduce.reducers.codec_table import by_name
 from hpcai.reduce.reducers.wire import flat_call
 from hpcai.reduce.verify import Fault
 from tests.support import device
+from tests.support.collectives import in_place
 from tests.support.nodes import on_nodes
 
 
@@ -156,7 +157,10 @@ def test_a_wrong_call_is_no_corruption(call, error):
 
 def test_a_verified_mean_is_for_floats():
     means = threads.run(
-        2, lambda comm: verify.Verified(comm).allreduce(np.float32([1, comm.rank]), "mean").tolist()
+        2,
+        lambda comm: in_place(
+            verify.Verified(comm).allreduce, np.float32([1, comm.rank]), "mean"
+        ).tolist(),
     )
     assert means == [[1, 0.5]] * 2
     with pytest.raises(ValueError, match="the mean of floats; got 'mean' of int32"):

@@ -12,6 +12,7 @@ from hpcai.comm.base.layout import NodeLayout
 from hpcai.reduce.reducers import wire
 from hpcai.reduce.reducers.codec_table import by_name
 from tests.support import device
+from tests.support.collectives import in_place
 from tests.support.nodes import on_nodes
 
 SHAPES = [(3,), (301, 233), (0,), (9001,), (17, 5), (70_000,)]
@@ -61,7 +62,7 @@ def test_a_bad_value_in_a_long_array_stays_in_its_block_and_changes_no_residual(
         owed = flat(reducer.owed())
         arrays = gradients(comm.rank, 1)
         arrays[1][-1, -1] = value if comm.rank == 1 else 0
-        expected = comm.allreduce(flat(arrays), "mean")
+        expected = in_place(comm.allreduce, flat(arrays), "mean")
         mean = reducer.mean(arrays)
         assert not abs(mean[1][-1, -1]) < 1e34
         is_close = abs(flat(mean) - np.nan_to_num(expected)) < 2
@@ -77,7 +78,7 @@ def test_long_arrays_may_share_memory_and_have_any_strides_and_dtype(form, toler
         tied, wide, strided = np.random.default_rng(comm.rank).standard_normal((3, 500, 300), "f4")
         arrays = [tied, tied.T, tied[100:], tied, wide.astype(np.float64), strided[:, ::2]]
         arrays.append(np.ma.array(wide, mask=np.zeros(wide.shape, bool)))
-        expected = comm.allreduce(flat(arrays) * (0.25 + comm.rank / 2))
+        expected = in_place(comm.allreduce, flat(arrays) * (0.25 + comm.rank / 2))
         GradientReducer(comm, form, bucket_bytes=1 << 20).mean(arrays, weight=1 + 2 * comm.rank)
         np.testing.assert_allclose(flat(arrays), expected, atol=tolerance)
         comm.require_same(mean=flat(arrays))
@@ -92,7 +93,7 @@ def test_uncompressed_long_arrays_share_one_call_with_the_bits_of_their_own(host
     def program(comm):
         rng = np.random.default_rng(comm.rank)
         arrays = [rng.standard_normal(n, np.float32) for n in (65_537, 1_000_000)]
-        expected = [comm.allreduce(x.copy(), "mean") for x in arrays]
+        expected = [in_place(comm.allreduce, x.copy(), "mean") for x in arrays]
         reducer = GradientReducer(comm)
         assert all(map(np.array_equal, reducer.mean(arrays), expected))
         calls = comm.calls
@@ -106,7 +107,7 @@ def test_uncompressed_long_arrays_share_one_call_with_the_bits_of_their_own(host
 def test_the_precision_of_an_array_does_not_depend_on_its_neighbor(hosts):
     def program(comm):
         small, large = np.random.default_rng(comm.rank).standard_normal((2, 40), np.float32)
-        expected = comm.allreduce(small.copy(), "mean")
+        expected = in_place(comm.allreduce, small.copy(), "mean")
         GradientReducer(comm, "int8", min_elements=0).mean([1e6 * large, small, 1e6 * large])
         np.testing.assert_allclose(small, expected, atol=0.03)
 

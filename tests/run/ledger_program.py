@@ -39,7 +39,7 @@ def make_step(state, step, comm, between=lambda: None):
     """
     state["made"][step] += 1
     own = np.arange(ROWS)[comm.chunk(ROWS)]
-    summed = comm.allreduce(np.array([(own * step).sum()]))
+    summed = comm.allreduce(np.array([(own * step).sum()]), out="new")
     between()
     state["chain"][:] = (31 * state["chain"] + summed + 1) % MODULUS
     state["draws"].append(int(state["rng"].integers(1000)))

@@ -22,6 +22,7 @@ from hpcai.run.queue import signals
 from tests.run import ledger_program
 from tests.run.ledger_program import ROWS, make_step, new_state, outcome, undisturbed
 from tests.support import command
+from tests.support.collectives import in_place
 from tests.support.command import ulfm
 
 PROGRAM = Path(ledger_program.__file__)
@@ -71,7 +72,7 @@ def start_on_threads(folder, ranks, every, ending, at):
                     run._job.votes[signals.LEAVE] = 1
             if run.step == TOTAL:
                 assert by_row.tolist() == [[TOTAL * row] * 2 for row in rows]
-                assert comm.allreduce(samples.copy())[0] == pytest.approx(TOTAL * ROWS)
+                assert in_place(comm.allreduce, samples.copy())[0] == pytest.approx(TOTAL * ROWS)
                 return outcome(state)
         return None
 

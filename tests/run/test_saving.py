@@ -15,6 +15,7 @@ from hpcai.run import saving
 from hpcai.run.queue import signals
 from hpcai.run.saving import Saver
 from hpcai.run.tracked.state import TrackedState
+from tests.support.collectives import in_place
 from tests.support.command import wait_for
 from tests.support.nodes import on_nodes
 from tests.support.run.ranks import on_ranks
@@ -40,11 +41,11 @@ def test_only_ranks_that_share_a_shard_vote_on_their_copies(tmp_path, hosts, gpu
             saver.process_votes(signals.no_votes())
             wait_for(votes.any)
             assert (votes[signals.WRITTEN], votes.sum()) == (1, 1)
-            saver.process_votes(comm.allreduce(votes.copy()))
+            saver.process_votes(in_place(comm.allreduce, votes.copy()))
         saver.process_votes(signals.no_votes())
         assert (saver.in_flight, saver.durable) == (True, 0)
         wait_for(lambda: comm.rank or votes.any())
-        saver.process_votes(comm.allreduce(votes.copy()))
+        saver.process_votes(in_place(comm.allreduce, votes.copy()))
         assert (saver.in_flight, saver.durable, votes.sum()) == (False, 5, 0)
         if copier:
             copier.pin.assert_called_once()
@@ -64,7 +65,7 @@ def test_shared_shards_are_committed_within_a_long_step_unless_a_copy_failed(tmp
             copier.waiter().side_effect = RuntimeError("the GPU is lost")
         saver.save(state_with(copier, comm), 5)
         wait_for(votes.any)
-        saver.process_votes(comm.allreduce(votes.copy()))
+        saver.process_votes(in_place(comm.allreduce, votes.copy()))
         wait_for(votes.any)
         if copy_fails:
             time.sleep(2 * saving.FIRST_LOOK_S)

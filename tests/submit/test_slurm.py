@@ -350,7 +350,7 @@ def test_scancel_leaves_a_checkpoint_and_does_not_requeue(slurm, cancelled):
 NAMED = """
 import os, sys, numpy, hpcai
 comm = hpcai.init(program=sys.argv[1])
-os.write(1, f"{sys.argv[1]} {comm.allreduce(numpy.ones(1))[0]:g} {[[*ranks] for _, ranks in hpcai.programs()]}\\n".encode())
+os.write(1, f"{sys.argv[1]} {comm.allreduce(numpy.ones(1), out='new')[0]:g} {[[*ranks] for _, ranks in hpcai.programs()]}\\n".encode())
 """
 
 

@@ -19,6 +19,7 @@ from torch.futures import collect_all  # noqa: E402
 import hpcai.torch  # noqa: E402
 from hpcai.errors import RankMismatch  # noqa: E402
 from hpcai.torch.backend import background  # noqa: E402
+from tests.support.collectives import in_place  # noqa: E402
 from tests.support.pytorch import random_programs  # noqa: E402
 
 pytestmark = pytest.mark.mpi(min_size=2)
@@ -79,7 +80,7 @@ def test_random_programs_notice_a_callback_that_overtakes(group, comm, monkeypat
     )
     groups = random_groups(group)
     programs = [random_programs.Program(seed, groups, ["all_reduce"]) for seed in range(5)]
-    assert comm.allreduce(sum(len(program.run(steps=60)) for program in programs))
+    assert in_place(comm.allreduce, sum(len(program.run(steps=60)) for program in programs))
 
 
 SPELLINGS = {

@@ -18,6 +18,7 @@ from hpcai.reduce import (  # noqa: E402
     codec_table,
 )
 from hpcai.torch.gradients import compressed, symmetric  # noqa: E402
+from tests.support.collectives import in_place  # noqa: E402
 from tests.support.nodes import on_nodes  # noqa: E402
 from tests.support.pytorch.training import data_parallel, parameters, train  # noqa: E402
 from tests.support.reduce.trials import watch_cores  # noqa: E402
@@ -186,7 +187,7 @@ def reduced_on_nodes(hosts, saved, steps, name="int4", is_own=False):
         left_out = np.zeros(len(weight))
         for step in steps:
             x = np.random.default_rng([comm.rank, step]).standard_normal(len(weight), np.float32)
-            left_out += comm.allreduce(x.astype(np.float64), "mean")
+            left_out += in_place(comm.allreduce, x.astype(np.float64), "mean")
             reducers.reduce(x, [weight])
             left_out -= x
         state = reducers.state_dict()

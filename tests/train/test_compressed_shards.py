@@ -6,6 +6,7 @@ import pytest
 from hpcai.errors import UsageError
 from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.mixed import Mixed
+from tests.support.collectives import in_place
 from tests.support.nodes import on_nodes
 from tests.support.train.loop import final, options
 from tests.support.train.node_residuals import train
@@ -90,7 +91,7 @@ def test_residuals_follow_the_loss_scale_and_outlast_an_overflow(tmp_path, spike
         delivered = mean(x, 1024)
         assert not np.isfinite(mean(x * spike if comm.rank else x, 1024)).all()
         delivered += sum(mean(0, loss_scale) for loss_scale in (512, 256, 512))
-        return np.abs(delivered - comm.allreduce(x, "mean"))[: 64 * 96].max()
+        return np.abs(delivered - in_place(comm.allreduce, x, "mean"))[: 64 * 96].max()
 
     assert max(on_nodes("aa", program)) < 0.001
 

@@ -24,6 +24,7 @@ from hpcai.train.history import Progress
 from hpcai.train.options import parser
 from hpcai.train.state import arrays
 from tests.support.checkpoint.listing import list_checkpoints
+from tests.support.collectives import in_place
 from tests.support.tied import end_with_parent
 from tests.support.train import planned
 from tests.support.train.planned import new_replica
@@ -74,7 +75,7 @@ def child(folder, options, seed, pipe):
             if step % 2:  # as steps do; else as at the end
                 while saver._writing is not None:
                     counted = replica.votes.copy()
-                    saver.process_votes(comm.allreduce(counted))
+                    saver.process_votes(in_place(comm.allreduce, counted))
             assert not saver.finish()
             if comm.rank == 0:
                 os.write(pipe, f"{step}\n".encode())

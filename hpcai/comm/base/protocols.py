@@ -179,13 +179,15 @@ class Collectives(Protocol):
     rank: int
     size: int
 
-    def allreduce(self, x: Array, op: str = "sum", *, algorithm: str = "auto") -> Array:
+    def allreduce(
+        self, x: Array, op: str = "sum", *, out: Any = None, algorithm: str = "auto"
+    ) -> Any:
         """As Communicator.allreduce."""
 
-    def allgather(self, x: Array) -> Array:
+    def allgather(self, x: Array, *, out: Any = None) -> Any:
         """As Communicator.allgather."""
 
-    def alltoall(self, x: Array) -> Array:
+    def alltoall(self, x: Array, *, out: Any = None) -> Any:
         """As Communicator.alltoall."""
 
 

@@ -20,7 +20,7 @@ class Referee(Protocol):
     def barrier(self) -> None:
         """As Communicator.barrier."""
 
-    def allreduce(self, x: Array, op: str) -> Array:
+    def allreduce(self, x: Array, op: str) -> object:
         """As Communicator.allreduce."""
 
 
@@ -52,4 +52,6 @@ def local_seconds(
 
 def slowest(comm: Referee, seconds: float) -> float:
     """Return the longest of the ranks' times. Collective."""
-    return float(comm.allreduce(np.array([seconds]), "max")[0])
+    longest = np.array([seconds])
+    comm.allreduce(longest, "max")
+    return float(longest[0])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
@@ -96,11 +97,39 @@ def _mean_of_large_integers(comm: DeviceComm, call: CallRecord) -> bool:
     comm.dispatch.agree(call)
     with comm.guard.nested():
         may_overflow = np.array([checks.may_overflow(call.x, comm.size)], np.int32)
-        if not comm.allreduce(may_overflow, "max")[0]:
+        comm.allreduce(may_overflow, "max")
+        if not may_overflow[0]:
             return False
         sum_up = partial(comm.collective, call.kind, op="sum", root=0, algorithm=call.algorithm)
         checks.integer_mean_into(checks.flat(call.x), comm.size, sum_up)
         return True
+
+
+def to_new(comm: DeviceComm, kind: str, x: Any, op: Any, root: int, algorithm: str) -> Any:
+    """Run a collective that only reads `x`, and return a new array of its library."""
+    if scalars.is_number(x):
+        return in_place(comm, kind, x, op, root, algorithm)
+    try:
+        source = x if type(x) is np.ndarray else operands.readable(kind, x)
+    except TypeError as problem:
+        comm.dispatch.refuse(kind, problem)
+    shape = source.shape
+    if kind == "allgather":
+        shape = (comm.size, *shape)
+    elif kind == "reduce_scatter":
+        chunk = chunk_slice(source.size, comm.size, comm.rank)
+        shape = (chunk.stop - chunk.start,)
+    if foreign.is_torch(x):
+        # On a GPU only PyTorch's own memory is safe on PyTorch's streams.
+        result = comm.collective(kind, x.detach(), op, root, algorithm, x.new_empty(shape))
+        return operands.refusing_backward(result, x)
+    with gpu_of(source):
+        result = namespace(source).empty(shape, source.dtype)
+    comm.collective(kind, source, op, root, algorithm, result)
+    if source is x:
+        return result
+    operands.release(x)
+    return operands.like(result, x)
 
 
 def to_out(
@@ -134,6 +163,7 @@ def _on_copy(
     """As `to_out`, for arrays that overlap, have gaps, need another dtype, or lie on a GPU."""
     dispatch = comm.dispatch
     try:
+        operands.require_no_graph(kind, x)
         if kind == "reduce_scatter":
             whole = operands.readable(kind, x)
             chunk = chunk_slice(whole.size, comm.size, comm.rank)
@@ -148,41 +178,45 @@ def _on_copy(
         with gpu_of(whole):
             whole = whole.copy()
         operands.release(x)
-        operands.store(out, reduce_scatter(comm, whole, op, algorithm, root).reshape(shape))
+        comm.collective(kind, whole, op, root, algorithm)
+        operands.store(out, whole.reshape(-1)[chunk].reshape(shape))
     else:
         comm.collective(kind, out, op, root, algorithm)
 
 
-def reduce_scatter(comm: DeviceComm, x: Any, op: Any, algorithm: str, choice: int = 0) -> Any:
-    """As Communicator.reduce_scatter in place. choice: as for `CallRecord`."""
+def reduce_scatter(comm: DeviceComm, x: Any, op: Any, algorithm: str) -> Any:
+    """As Communicator.reduce_scatter in place."""
     if borrowed := foreign.borrow(x):
         with borrowed.using() as view:
             if not foreign.is_torch(x):
-                return reduce_scatter(comm, view, op, algorithm, choice)
-            comm.collective("reduce_scatter", view, op, choice, algorithm)
+                return reduce_scatter(comm, view, op, algorithm)
+            comm.collective("reduce_scatter", view, op, 0, algorithm)
     else:
-        x = view = comm.collective("reduce_scatter", x, op, choice, algorithm)
+        x = view = comm.collective("reduce_scatter", x, op, 0, algorithm)
     own_slice = chunk_slice(view.size, comm.size, comm.rank)
     if view.ndim == 1:
         return x[own_slice]
-    if view.ndim == 0 and comm.size > 1:
+    is_shared_value = view.ndim == 0 and comm.size > 1
+    if is_shared_value:
         x = comm.broadcast(x, comm.size - 1)  # completes the sum, which `allgather` will not
-        operands.warn(
-            "reduce_scatter got a value without axes, which allgather does not change in place; "
-            "pass x.reshape(1) to both"
-        )
     chunk = x.reshape(-1)[own_slice]
-    if not hasattr(view, "flags") or view.flags.c_contiguous:  # JAX has none
+    if foreign.is_jax(x) or (view.flags.c_contiguous and not is_shared_value):
         return chunk
+    return _read_only(chunk)
+
+
+def _read_only(chunk: Any) -> Any:
+    """Return a chunk that refuses changes, since they would never reach `allgather(x)`."""
     if isinstance(chunk, np.ndarray):
-        # a change of the copy would never reach `allgather`
         chunk.flags.writeable = False
-    else:
-        operands.warn(
-            "reduce_scatter returns a copy of the chunk, since x is not in C order, so changes of "
-            "it will not reach allgather(x); pass out=, or first write x = x.flatten()"
-        )
-    return chunk
+        return chunk
+    if foreign.is_torch(chunk):
+        with sys.modules["torch"].inference_mode():  # PyTorch has no other read-only tensors
+            return chunk.clone()
+    raise ValueError(
+        "reduce_scatter expected a GPU array with an axis, got shape (); pass x.reshape(1) to it "
+        "and to allgather"
+    )
 
 
 def allgather_value(comm: DeviceComm, x: Any, algorithm: str) -> Any:
@@ -191,4 +225,5 @@ def allgather_value(comm: DeviceComm, x: Any, algorithm: str) -> Any:
         values = operands.on_host("allgather", x).repeat(comm.size)
     except operands.PROBLEMS as problem:
         comm.dispatch.refuse("allgather", problem)
-    return operands.like(comm.collective("allgather", values, "", 0, algorithm), x)
+    comm.collective("allgather", values, "", 0, algorithm)
+    return operands.refusing_backward(operands.like(values, x), x)

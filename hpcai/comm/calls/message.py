@@ -402,8 +402,6 @@ def begin(
     """Start a message, and keep it until it ends: nothing else may keep its array alive."""
     if type(x) is not np.ndarray:
         is_receive = start in (irecv, receive)
-        if not is_receive:
-            x = operands.detached(start.__name__, x)
         borrowed = foreign.borrow(x, writable=is_receive)
         if borrowed:
             on_view = begin(comm, start, borrowed.view, peer, lane)

@@ -6,8 +6,7 @@ Both may be of any library.
 from __future__ import annotations
 
 import sys
-import warnings
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 
@@ -15,20 +14,27 @@ from hpcai.comm.calls import scalars
 from hpcai.comm.checking import checks
 from hpcai.common.text import one_line
 from hpcai.common.xp import Array, copy_into, gpu_of, namespace, to_host
+from hpcai.errors import UsageError
 from hpcai.ops import foreign
 
-PROBLEMS = (TypeError, ValueError, UserWarning)
-"""What the checks of operands raise. A program may have turned warnings into errors."""
+PROBLEMS = (TypeError, ValueError)
+"""What the checks of operands raise."""
+
+NOT_DIFFERENTIABLE = (
+    "hpcai's collectives are not differentiable, so the layers before the call would not learn. "
+    "If that is intended, pass x.detach(); else make the call in a torch.autograd.Function whose "
+    "backward sends the gradient back"
+)
 
 
-def warn(message: str) -> None:
-    """Warn at the line that called the communicator."""
-    frame = sys._getframe()
-    level = 1
-    while frame.f_back and frame.f_globals.get("__name__", "").startswith("hpcai.comm."):
-        frame = frame.f_back
-        level += 1
-    warnings.warn(message, stacklevel=level)
+def is_new(out: Any) -> bool:
+    """Return whether `out` asks for a new array."""
+    return isinstance(out, str) and out == "new"
+
+
+def is_immutable(x: Any) -> bool:
+    """Return whether a call cannot overwrite `x`, and so returns a new value."""
+    return scalars.is_number(x) or foreign.is_jax(x)
 
 
 def readable(kind: str, x: Any) -> Array:
@@ -37,7 +43,7 @@ def readable(kind: str, x: Any) -> Array:
         if foreign.is_jax(x):
             x = np.asarray(x)
         elif foreign.is_foreign(x):
-            x = foreign.Borrowed(detached(kind, x), writable=False).view
+            x = foreign.Borrowed(x, writable=False).view
         elif type(x) is not np.ndarray and scalars.is_number(x):
             x = np.asarray(x)
     except (TypeError, RuntimeError) as error:
@@ -50,23 +56,38 @@ def readable(kind: str, x: Any) -> Array:
     return x
 
 
-def detached(kind: str, x: Any) -> Any:
-    """Return an input without autograd's graph, and warn if that cuts the graph."""
-    if not getattr(x, "requires_grad", False) or not foreign.is_torch(x):
-        return x
-    if sys.modules["torch"].is_grad_enabled():
-        warn(
-            f"{kind} is not differentiable, but got a tensor that requires a gradient: backward() "
-            "will not reach the layers before this call. If that is intended, pass x.detach(); "
-            "else call it in a torch.autograd.Function whose backward sends the gradient back"
+def _is_in_graph(x: Any) -> bool:
+    """Return whether autograd records what is done with `x`."""
+    return foreign.is_torch(x) and x.requires_grad and sys.modules["torch"].is_grad_enabled()
+
+
+def require_no_graph(kind: str, x: Any) -> None:
+    """Raise TypeError if a call with `out` would cut autograd's graph, as PyTorch's own do."""
+    if _is_in_graph(x):
+        raise TypeError(
+            f"{kind} with out= expected a tensor that requires no gradient; {NOT_DIFFERENTIABLE}"
         )
-    return x.detach()
+
+
+def refusing_backward(result: Any, x: Any) -> Any:
+    """Return the new result of a call on `x`; if that cuts autograd's graph, `backward` raises.
+
+    Programs gather losses for their logs, so the call itself cannot be refused.
+    """
+    if not _is_in_graph(x):
+        return result
+    result.requires_grad_().register_hook(_refuse_gradient)
+    return result.clone()  # a leaf could not be changed in place
+
+
+def _refuse_gradient(_: Any) -> NoReturn:
+    raise UsageError(f"backward() has reached the result of a collective; {NOT_DIFFERENTIABLE}")
 
 
 def release(x: Any) -> None:
     """Make the library of a GPU input wait for the copies from it that this thread has queued."""
     if foreign.is_on_gpu(x) and not foreign.is_jax(x):
-        borrowed = foreign.borrow(x.detach() if foreign.is_torch(x) else x, writable=False)
+        borrowed = foreign.borrow(x, writable=False)
         if borrowed:
             borrowed.give_back()
 
@@ -84,8 +105,10 @@ def writable(kind: str, out: Any) -> Array:
     if foreign.is_jax(out):
         raise TypeError(
             f"{kind} expected a writable array as out=, got a JAX array, which is immutable; omit "
-            "out= and use the return value"
+            'out=, or pass out="new", and use the return value'
         )
+    if isinstance(out, str):
+        raise TypeError(f'{kind} expected an array or "new" as out=, got {out!r}')
     borrowed = foreign.borrow(out)
     view: Array = out if borrowed is None else borrowed.view
     if isinstance(view, list | tuple) and kind == "alltoall":
@@ -173,6 +196,7 @@ def copy_to_chunk(out: Any, x: Any, rank: int, size: int) -> None:
 
 def like(values: Array, x: Any) -> Any:
     """Return a new array of numpy or cupy in the library of the input `x`, and on its device."""
-    if namespace(values) is not np and namespace(x) is not np:
+    library = foreign.library_of(x)
+    if library == "cupy" and namespace(values) is not np:
         return values
-    return foreign.in_library(to_host(values), foreign.library_of(x), x)
+    return foreign.in_library(to_host(values), library, x)

@@ -17,7 +17,7 @@ from hpcai.common.xp import Array
 from hpcai.ops import foreign
 
 
-def source_of(dispatch: Dispatch, kind: str, x: Any) -> Array:
+def source_of(dispatch: Dispatch, kind: str, x: Any, out: Any) -> Array:
     """Return the input as a numpy array that a schedule can read."""
     if type(x) is not np.ndarray:
         x = foreign.viewed(x)
@@ -26,6 +26,8 @@ def source_of(dispatch: Dispatch, kind: str, x: Any) -> Array:
         if flags.c_contiguous and flags.aligned:
             return x
     try:
+        if out is not None:
+            operands.require_no_graph(kind, x)
         return operands.on_host(kind, x)
     except operands.PROBLEMS as problem:
         dispatch.check(kind, problem)
@@ -66,7 +68,9 @@ def result_for(
 def as_returned(result: Array, x: Any, out: Any) -> Any:
     """Return the result as the caller gets it: in `out`, or in the library of the input."""
     if out is None:
-        return result if type(x) is np.ndarray else operands.like(result, x)
+        if type(x) is np.ndarray:
+            return result
+        return operands.refusing_backward(operands.like(result, x), x)
     if result is not out and result.flags.owndata:  # else it is a view of `out`
         operands.store(out, result)
     return out

@@ -11,7 +11,7 @@ import numpy as np
 
 from hpcai.comm.algorithms import rooted
 from hpcai.comm.algorithms.schedule import Call
-from hpcai.comm.calls import objects
+from hpcai.comm.calls import objects, operands
 from hpcai.comm.calls.out_of_place import as_returned, result_for, source_of
 from hpcai.comm.checking import checks
 from hpcai.comm.checking.checks import CallRecord, template
@@ -35,7 +35,7 @@ MAX_DESCRIPTIONS = 1024
 def to_root(comm: DeviceComm, kind: str, x: Any, op: Any, root: int, out: Any) -> Any:
     """As Communicator.reduce or gather, for arrays."""
     dispatch = comm.dispatch
-    source = source_of(dispatch, kind, x)
+    source = source_of(dispatch, kind, x, out)
     if type(op) is not str:
         op = handles.operation(op, source) or op
         dispatch.check(kind, checks.op_problem(kind, op))
@@ -53,7 +53,7 @@ def to_root(comm: DeviceComm, kind: str, x: Any, op: Any, root: int, out: Any) -
     needs_conversion = plan.details
     if needs_conversion:
         with dispatch.guard.nested():
-            total = comm.allreduce(source.copy(), op)
+            total = comm.allreduce(source, op, out="new")
         if is_root:
             result[...] = total
     elif not is_root or (out is not None and (result is out or not result.flags.owndata)):
@@ -92,6 +92,8 @@ class Part(NamedTuple):
 
 def scatter(dispatch: Dispatch, x: Any, root: int, out: Any) -> Any:
     """As Communicator.scatter."""
+    if operands.is_new(out):
+        out = None
     if type(root) is not int:
         root = _checked_root(dispatch, "scatter", root)
     key = ("scatter", root, dispatch.guard.thread)
@@ -100,7 +102,7 @@ def scatter(dispatch: Dispatch, x: Any, root: int, out: Any) -> Any:
     part = None
     header = opening.details  # one int64, in which the root broadcasts its description's digest
     if dispatch.rank == root:
-        source = source_of(dispatch, "scatter", x)
+        source = source_of(dispatch, "scatter", x, out)
         if source.shape[:1] != (dispatch.size,) or source.dtype.hasobject:
             dispatch.check("scatter", checks.type_problem("scatter", source))
             dispatch.check("scatter", checks.rows_problem("scatter", source, dispatch.size))

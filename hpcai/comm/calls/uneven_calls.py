@@ -17,6 +17,7 @@ from hpcai.comm.algorithms import uneven
 from hpcai.comm.algorithms.hierarchical import Place
 from hpcai.comm.algorithms.schedule import ARRAY, DIGEST, Call, Check, OnNode, Schedule, Span
 from hpcai.comm.base import rank_lists
+from hpcai.comm.calls import operands
 from hpcai.comm.calls.out_of_place import as_returned, result_for, source_of
 from hpcai.comm.checking import checks
 from hpcai.comm.checking.checks import CallRecord, template
@@ -100,7 +101,9 @@ def exchange(
     dispatch: Dispatch, kind: str, x: Any, counts: Any, out: Any, return_counts: bool
 ) -> Any:
     """As Communicator.allgatherv or alltoallv."""
-    source = source_of(dispatch, kind, x)
+    if operands.is_new(out):
+        out = None
+    source = source_of(dispatch, kind, x, out)
     if not source.ndim and kind == "allgatherv":
         source = source[None]
     key = (kind, source.shape[1:], source.ndim, source.dtype, dispatch.guard.thread)

@@ -51,7 +51,7 @@ MPI4PY_NAMES = {
 
 OWN_ROWS_ADVICE = (
     "allgather(x) works in place on the full array; to gather each rank's own rows, call "
-    "allgatherv(rows) or allgather(rows, out=full)"
+    'allgatherv(rows) or allgather(rows, out="new")'
 )
 
 

@@ -57,7 +57,9 @@ class DeviceComm(SplittableComm, Protocol):
     ) -> float:
         """As Communicator.compressed_mean."""
 
-    def collective(self, kind: str, x: Any, op: str, root: int, algorithm: str) -> Any:
+    def collective(
+        self, kind: str, x: Any, op: str, root: int, algorithm: str, out: Any = None
+    ) -> Any:
         """As Communicator.collective."""
 
     def symmetric_empty(self, shape: int | Sequence[int], dtype: Any = ...) -> Array:

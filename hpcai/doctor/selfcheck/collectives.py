@@ -53,7 +53,9 @@ def _allreduce(
             continue
         parts = np.random.default_rng(n).integers(-2, 3, (comm.size, n), np.int8) * comm.size
         x = xp.asarray(parts[comm.rank].astype(dtype))
-        x = comm.allreduce(comm.adopt(x) if op == "sum" else x, op, algorithm=algorithm)
+        if op == "sum":
+            x = comm.adopt(x)
+        comm.allreduce(x, op, algorithm=algorithm)
         yield from differences(op, x, getattr(parts, op)(0))
 
 
@@ -68,7 +70,8 @@ def _others(comm: Communicator, xp: Any, n: int) -> Iterator[str]:
         ("alltoall", parts[:, rank]),
     ):
         x = xp.asarray(parts[rank].astype(np.float32))
-        yield from differences(name, getattr(comm, name)(x), expected)
+        result = getattr(comm, name)(x)
+        yield from differences(name, result if name == "reduce_scatter" else x, expected)
 
 
 def _codec(comm: Communicator, xp: Any, name: str) -> Iterator[str]:
@@ -84,7 +87,7 @@ def _codec(comm: Communicator, xp: Any, name: str) -> Iterator[str]:
 
     mean, residual, state = next(steps(np))
     residual = total_residual(ErrorFeedbackState(memory=residual, inner=state), comm)
-    sent = comm.allreduce(gradients[0].sum(0) - residual, "mean")
+    sent = comm.allreduce(gradients[0].sum(0) - residual, "mean", out="new")
     yield from differences("the mean on CPUs", mean, sent, ROUNDING)
     tolerance = 10 * ROUNDING if name.startswith("powersgd") else 0
     for actual, expected in zip(steps(xp), steps(np), strict=True):

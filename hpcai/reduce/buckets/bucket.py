@@ -306,7 +306,8 @@ class BucketReducer:
         through the codec as zeros, and then get their exact means.
         """
         views = [x[where] for where in self._exempt]
-        means = comm.allreduce(namespace(x).concatenate(views), "mean")
+        means = namespace(x).concatenate(views)
+        comm.allreduce(means, "mean")
         for view in views:
             view[:] = 0  # leaves no residual
         self._reduce_parts(x, comm, (), is_finite)

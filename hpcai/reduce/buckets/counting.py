@@ -15,6 +15,7 @@ from typing import Any, Literal, NamedTuple, cast
 
 import numpy as np
 
+from hpcai.comm import taking_out
 from hpcai.comm.algorithms import compressed, schedule
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.base.layout import NodeLayout
@@ -191,19 +192,21 @@ class Counting:
             rail=self._on_level(levels.rail, "rail"),
         )
 
-    def allreduce(self, x: Array, op: str = "sum", *, algorithm: str = "auto") -> Array:
+    @taking_out
+    def allreduce(self, x: Array, op: str = "sum", *, algorithm: str = "auto") -> None:
         """Call Communicator.allreduce and record it."""
         begin = perf_counter()
         self.comm.allreduce(x, op, algorithm=self.algorithm)
         self.reductions.append(ExactCall("allreduce", x.size, x.dtype, op, self.algorithm))
         is_gradient = self.gradient is not None and np.may_share_memory(x, self.gradient)
-        return self._record("gradient" if is_gradient else "allreduce", x, begin)
+        self._record("gradient" if is_gradient else "allreduce", x, begin)
 
-    def allgather(self, x: Array) -> Array:
+    @taking_out
+    def allgather(self, x: Array) -> None:
         """Call Communicator.allgather and record it."""
         begin = perf_counter()
         self.comm.allgather(x)
-        return self._record("allgather", x, begin)
+        self._record("allgather", x, begin)
 
     def reduce_scatter(self, x: Array, op: str = "sum") -> Array:
         """Call Communicator.reduce_scatter and record it."""
@@ -225,11 +228,12 @@ class Counting:
         self.reductions.append(call)
         return coding_s
 
-    def alltoall(self, x: Array) -> Array:
+    @taking_out
+    def alltoall(self, x: Array) -> None:
         """Call Communicator.alltoall and record it."""
         begin = perf_counter()
         self.comm.alltoall(x)
-        return self._record("alltoall", x, begin)
+        self._record("alltoall", x, begin)
 
     def broadcast(self, x: Array, root: int = 0) -> Array:
         """Call Communicator.broadcast and record it."""
@@ -307,11 +311,12 @@ class SilentRank:
         """Return x unchanged."""
         return x
 
-    def allreduce(self, x: Array, op: str = "sum", *, algorithm: str = "auto") -> Array:
-        """Return x unchanged."""
-        return x
+    @taking_out
+    def allreduce(self, x: Array, op: str = "sum", *, algorithm: str = "auto") -> None:
+        """Leave x unchanged."""
 
-    def allgather(self, x: Array) -> Array:
+    @taking_out
+    def allgather(self, x: Array) -> None:
         """Copy this rank's row of x, (P, k), into all rows. A flat array stays unchanged.
 
         After an `alltoall` of x the other ranks return the rows that they were sent, since their
@@ -323,13 +328,12 @@ class SilentRank:
             x[:] = sent
         elif x.ndim > 1:
             x[:] = x[self.rank]
-        return x
 
-    def alltoall(self, x: Array) -> Array:
+    @taking_out
+    def alltoall(self, x: Array) -> None:
         """Copy this rank's row of x into all rows."""
         self._scattered = x, x.copy()
         x[:] = x[self.rank]
-        return x
 
     def compressed_mean(
         self, call: CompressedCall, runs: Sequence[Array], residual: Array | None, key: int = 0

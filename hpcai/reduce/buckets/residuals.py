@@ -69,7 +69,7 @@ def spread(comm: Any, size: int, sources: Spans, targets: Spans) -> list[Residua
         holders = np.zeros_like(local)
         for span in places:
             holders[span.where] += 1
-        total, holders = comm.allreduce(np.stack([local, holders]))
+        total, holders = comm.allreduce(np.stack([local, holders]), out="new")
         for span in places:
             part = total[span.where] * (span.divisor / unit) / holders[span.where]
             span.values[:] = to_library(to_host(span.values) + part, namespace(span.values))

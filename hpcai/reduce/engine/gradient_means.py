@@ -482,7 +482,8 @@ class GradientGroup:
         self._unplaced = unplaced if votes.any_true(self._comm, unplaced) else None
 
     def _deliver(self, spans: Sequence[ResidualSpan], means: list[Array]) -> None:
-        total = self._comm.allreduce(residuals.flat(spans, self.layout.size))
+        total = residuals.flat(spans, self.layout.size)
+        self._comm.allreduce(total)
         by_name = arena.views(total, self.layout)
         # All are read before any is written, so that shared memory gets its residual once.
         sums = [

@@ -85,7 +85,7 @@ class PushSum(Wrapped):
             computed_s = perf_counter() - started
         part_s = np.zeros(comm.size)
         part_s[comm.rank] = computed_s / len(parts)
-        self.part_s = comm.allreduce(part_s).tolist()
+        self.part_s = comm.allreduce(part_s, out=part_s).tolist()
         return LocalSums(sums, perf_counter() - started - computed_s, failure)
 
     @contextlib.contextmanager

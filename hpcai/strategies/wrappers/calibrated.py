@@ -50,7 +50,7 @@ def calibrated(inner: Strategy, ranges: Ranges) -> Strategy:
 
     def finalize(state: Calibrated, totals: Totals) -> Totals:
         if find_state(state, Robust) is None:
-            seen = state.world.allreduce(ranges.seen.copy(), "max")
+            seen = state.world.allreduce(ranges.seen, "max", out="new")
         else:  # clip each rank's ranges first, so that a faulty rank cannot decide them
             seen = bounded(ranges.seen, state.world).max(0)
         return inner.finalize(state.inner, totals)._replace(ranges=seen)

@@ -148,7 +148,9 @@ def prune(weights: Prunable, fraction: float) -> None:
     times_counted = 1 if base.shards else mesh.dp.size
 
     def sum_over_ranks(counts: Array) -> Array:
-        return counts if weights.local else mesh.world.allreduce(counts) // times_counted
+        return (
+            counts if weights.local else mesh.world.allreduce(counts, out=counts) // times_counted
+        )
 
     groups = [
         [segment for array in weights.parts if array.group == i for segment in array.counted]

@@ -172,7 +172,7 @@ class ModelRunner:
             x += self.embedding["position"][rows.positions]
         if self._architecture.embedding_scale != 1:
             x *= self._architecture.embedding_scale
-        return self.tp.allreduce(x) if self.tp.size > 1 else x
+        return self.tp.allreduce(x, out=x) if self.tp.size > 1 else x
 
     def run(self, x: Array, rows: TokenBatch) -> Array:
         """Run this rank's layers on the activations x of `rows`, in place, and return x.

@@ -60,7 +60,8 @@ def evaluate(tables: Embeddings, source: ClickSource, comm: Communicator) -> dic
     def all_gather(values: Array) -> Array:
         full = np.zeros(source.test_samples)
         full[local] = values
-        return comm.allgather(full)
+        comm.allgather(full)
+        return full
 
     rows = tables.lookup(clicks.ids)
     clicked = all_gather(clicks.clicked) > 0

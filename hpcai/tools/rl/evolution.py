@@ -89,7 +89,7 @@ def evolution_strategies(
             local_results = _run_episodes(
                 agent, envs, policies, perturbations, population, episode_steps
             )
-            results = envs.comm.allreduce(local_results)
+            results = envs.comm.allreduce(local_results, out=local_results)
             if not np.isfinite(results).all():
                 raise NonFiniteError(
                     "expected finite observations and rewards, got NaN or infinity after step "

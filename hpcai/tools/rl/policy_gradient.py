@@ -340,7 +340,7 @@ class _Gradients:
             else:
                 sums[-1] = 1
 
-        overflows = self._comm.allreduce(sums)[-1]
+        overflows = self._comm.allreduce(sums, out=sums)[-1]
         if overflows:
             iteration = self._agent.iterations + 1
             raise NonFiniteError(
@@ -388,6 +388,6 @@ class _Gradients:
 
     def metrics(self, num_samples: int) -> dict[str, float]:
         """Return the means over the `num_samples` samples since the last call. Collective."""
-        kl, value_loss = self._comm.allreduce(self._metrics).sum(1) / max(1, num_samples)
+        kl, value_loss = self._comm.allreduce(self._metrics, out="new").sum(1) / max(1, num_samples)
         self._metrics[...] = 0
         return {"kl": float(kl), "value_loss": float(value_loss)}

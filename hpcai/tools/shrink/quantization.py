@@ -110,7 +110,7 @@ def _calibrate(
     for x, target in samples(model, ctx, limit):
         hooked.predictor.forward([(x, target)])  # the hook fills the histograms
     return {
-        name: _params_from_histogram(name, ctx.comm.allreduce(counts), method)
+        name: _params_from_histogram(name, ctx.comm.allreduce(counts, out=counts), method)
         for name, counts in histograms.items()
     }
 

@@ -89,7 +89,7 @@ def allreduce(group: ProcessGroupHpcai, how: Reduction, tensors: Tensors) -> Ten
 def allgather(group: ProcessGroupHpcai, how: None, tensors: Tensors) -> Tensors:
     """Return for each tensor the concatenated rows of all ranks."""
     comm = group.enter()
-    lengths = comm.allreduce(np.array([len(x) for x in tensors]))
+    lengths = comm.allreduce(np.array([len(x) for x in tensors]), out="new")
     outputs = []
     for x, rows in zip(tensors, lengths.tolist(), strict=True):
         outputs.append(x.new_empty((rows, *x.shape[1:])))

@@ -31,7 +31,7 @@ def of_optimizer(optimizer: Any, comm: Communicator) -> Array:
         digest += _digest(values, comm.rank)
         sketch[1:] += _bucket_sums(values.reshape(-1))
     sketch[0] = digest % 2**32  # float64 adds these up without rounding
-    return comm.allreduce(sketch)
+    return comm.allreduce(sketch, out=sketch)
 
 
 def is_empty_step(optimizer: Any, comm: Communicator) -> bool:

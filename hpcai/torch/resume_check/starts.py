@@ -239,7 +239,9 @@ class ResumeCheck:
         is_of_hpcai = getattr(handler, "__module__", "") == signals.__name__
         is_handled = callable(handler) and handler is not signal.default_int_handler
         is_handled = is_handled and not signals.is_only_recorded(number)
-        handlers = self._comm.allreduce(np.array([is_handled, is_handled and is_of_hpcai], int))
+        handlers = self._comm.allreduce(
+            np.array([is_handled, is_handled and is_of_hpcai], int), out="new"
+        )
         self._progress.ignored_signal = "" if handlers[0] else number.name
         if handlers[1] == self._comm.size:
             signals.rehearsals.append(self._keep_files)
@@ -258,7 +260,7 @@ class ResumeCheck:
         lost_group = had_group and not dist.is_initialized()
         has_saved = self._files.changes > changes
         facts = np.array([stop is not None, lost_group, has_saved], int)
-        exits, lost_groups, saves = ready_for_call(self._comm).allreduce(facts)
+        exits, lost_groups, saves = ready_for_call(self._comm).allreduce(facts, out=facts)
         # A handler that only exits leaves the save to a `finally` or an exit function.
         if exits and (lost_groups or not saves):
             raise stop or SystemExit(0)

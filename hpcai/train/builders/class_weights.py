@@ -125,7 +125,7 @@ def _counts(dataset: Dataset, comm: Communicator) -> Array:
     if dataset.source().in_files:
         # Only for files: users' objects may call collectives, which on_all does not allow.
         WorkGroup(comm).on_all(count_local_labels, "counting the classes")
-        return comm.allreduce(counts)
+        return comm.allreduce(counts, out=counts)
     failure = None
     try:
         count_local_labels()
@@ -138,7 +138,7 @@ def _counts(dataset: Dataset, comm: Communicator) -> Array:
         raise failure
     if first_failure:
         raise DataError(f"another rank could not count the classes: {first_failure}")
-    return comm.allreduce(counts)
+    return comm.allreduce(counts, out=counts)
 
 
 def _count_into(counts: Array, dataset: Dataset, index: Array) -> None:

@@ -74,7 +74,7 @@ def sum_into(
         else:
             losses, largest = _add_on_device(sums, grads, passes, unit)
         with replica.waits.waiting():
-            largest = float(comm.allreduce(np.array([largest]), "max")[0])
+            largest = float(comm.allreduce(np.array([largest]), "max", out="new")[0])
         if not math.isfinite(largest):
             return None
         state.exponent = exponent_of(largest) + MARGIN
@@ -88,7 +88,7 @@ def sum_into(
         for start in range(0, len(x), micro_batch_size):
             weights += weights_of(replica.model.loss, target[start : start + micro_batch_size])
         # These sums are exact in any order: votes, and numbers that only one rank contributes.
-        extra_sums = comm.allreduce(np.array(replica.extra_sums(step))).tolist()
+        extra_sums = comm.allreduce(np.array(replica.extra_sums(step)), out="new").tolist()
         if replica.model.loss.is_weighted:
             extra_sums.append(exact_sum(comm, weights))
         return [exact_sum(comm, losses), *extra_sums]

@@ -193,7 +193,7 @@ def _compare_norms(guard: StepGuard, norm: float) -> tuple[bool, bool]:
     norm = norm if math.isfinite(norm) else math.inf
     spiked = norm == math.inf or norm > SPIKE * guard.largest_norm
     # One all-reduce gives both extremes, since the maximum of -norm is minus the minimum.
-    maxima = guard.replica.mesh.world.allreduce(np.array([norm, -norm, spiked]), "max")
+    maxima = guard.replica.mesh.world.allreduce(np.array([norm, -norm, spiked]), "max", out="new")
     max_norm, negated_min_norm, any_spiked = maxima.tolist()
     return max_norm == -negated_min_norm, bool(any_spiked)
 

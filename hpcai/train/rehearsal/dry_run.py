@@ -10,8 +10,6 @@ import statistics
 from collections.abc import Iterator
 from time import perf_counter
 
-import numpy as np
-
 from hpcai.comm import Background, Communicator
 from hpcai.common import log, memory
 from hpcai.common.text import counted, duration
@@ -181,7 +179,7 @@ def _describe(replica: Replica, predicted: Account) -> None:
         train_step(replica, *inputs, TIMING_LR)
         step_times_s.append(perf_counter() - started)
     with replica.agreed():  # waits for exchanges that are still under way
-        step_s = float(comm.allreduce(np.array([statistics.median(step_times_s[1:])]), "max")[0])
+        step_s = comm.allreduce(float(statistics.median(step_times_s[1:])), "max")
         comm.on_root(lambda: _print_time(step_s, max(0, settings.total_steps - steps_done)))
 
 

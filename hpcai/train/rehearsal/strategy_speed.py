@@ -65,9 +65,7 @@ def table(settings: TrainingSettings, dataset: Dataset, comm: Communicator) -> s
     auto_compress.require_plain(settings)
     memory_check.require(settings.with_codec("none"), dataset, comm)
     replica = new_replica(settings.with_codec("none"), dataset, comm)
-    compute_s_by_rank = np.zeros(comm.size)
-    compute_s_by_rank[comm.rank] = auto_compress.local_compute_s(replica)
-    compute_s = comm.allgather(compute_s_by_rank).tolist()
+    compute_s = comm.allgather(auto_compress.local_compute_s(replica))
     codec_costs = auto_compress.predicted(settings, replica, auto_compress.candidates(settings))
     params = replica.params.copy()  # not zeros, which the lossless codec would send in no time
     first_round = TOPOLOGIES["exp"].round(comm.size, 0, settings.seed)

@@ -53,7 +53,9 @@ class GlobalGenerators:
         }
         seeds = {SEED_PREFIX + name: self._seed(name) for name in used}
         row = bundle.pack(used | seeds)
-        (size,) = mesh.world.allreduce(np.array([row.size if used else 0]), "max").tolist()
+        (size,) = mesh.world.allreduce(
+            np.array([row.size if used else 0]), "max", out="new"
+        ).tolist()
         if not size:
             return []
         return [ArrayRun(ARRAY, mesh.dp.rank * size, np.pad(row, (0, size - row.size)))]

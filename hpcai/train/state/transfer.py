@@ -5,8 +5,6 @@ The survivors' residuals of compression are kept. What a lost rank held is lost.
 
 from __future__ import annotations
 
-import numpy as np
-
 from hpcai.checkpoint import streams
 from hpcai.checkpoint.redistribute import Redistribution
 from hpcai.comm import Communicator, votes
@@ -139,10 +137,11 @@ def _start_newcomers_at_mean(fresh: Replica, is_new: bool) -> None:
     """
     dp = fresh.mesh.dp
     weight = 0.0 if is_new else 1.0
-    survivor_count = dp.allreduce(np.array([weight]))[0]
+    survivor_count = dp.allreduce(float(weight))
     for entry in filter(_is_replica_state, fresh.persistent()):
         assert entry.array is not None
-        total = dp.allreduce(entry.array * weight)
+        total = entry.array * weight
+        dp.allreduce(total)
         if is_new:
             entry.array[...] = total / survivor_count
 

@@ -16,6 +16,7 @@ from hpcai.comm.algorithms import hierarchical
 from hpcai.comm.algorithms.schedule import OnNode
 from hpcai.comm.executors import cost_model, links, native
 from hpcai.common.xp import DTYPES
+from tests.support.collectives import in_place
 from tests.support.teams import with_threads
 
 CASES = [
@@ -39,8 +40,8 @@ def results_of(comm):
     private = np.empty_like(values)
     symmetric = comm.symmetric_empty(LENGTH)
     calls = [
-        lambda x: comm.allreduce(x, "max"),
-        lambda x: comm.allreduce(x.astype(DTYPES["bf16"]), "mean"),
+        lambda x: in_place(comm.allreduce, x, "max"),
+        lambda x: in_place(comm.allreduce, x.astype(DTYPES["bf16"]), "mean"),
         lambda x: comm.allreduce(x, out=np.empty_like(x)),
         lambda x: comm.reduce_scatter(x, out=np.empty(LENGTH // 8, np.float32)),
         lambda x: comm.allgather(x[: LENGTH // 8], out=np.empty_like(x)),

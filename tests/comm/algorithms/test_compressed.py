@@ -21,6 +21,7 @@ from hpcai.reduce.reducers.wire import flat_call, residual_slices
 from hpcai.reduce.verify import Verified
 from tests.comm.algorithms.steps import initials, lengths_of
 from tests.support import device
+from tests.support.collectives import in_place
 from tests.support.comm import counter
 from tests.support.comm.compressed import cut_into_short_stages, random_call, steps_of
 from tests.support.nodes import on_nodes
@@ -62,7 +63,7 @@ def test_a_reduce_scatter_leaves_each_rank_its_chunk(on_hosts, hosts, n):
     def program(comm):
         given, delivered, residual = steps_of(comm, call)
         assert abs(residual).max() < 0.1
-        expected = comm.allreduce(given - residual, "mean")
+        expected = in_place(comm.allreduce, given - residual, "mean")
         np.testing.assert_allclose(delivered[comm.chunk(n)], expected[comm.chunk(n)], atol=1e-5)
 
     on_hosts(hosts, program)

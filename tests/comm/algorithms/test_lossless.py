@@ -19,6 +19,7 @@ from hpcai.errors import RankMismatch
 from hpcai.ops import native
 from hpcai.train.loop import fit
 from tests.support import device
+from tests.support.collectives import in_place
 from tests.support.comm.pacing import cut_finely
 from tests.support.comm.ways import made_up_trials
 from tests.support.ops.lossless import values
@@ -88,7 +89,9 @@ def test_an_all_reduce_gives_the_bits_of_the_uncoded_one(
 
     def program(comm):
         return [
-            comm.allreduce(values(kind, n, dtype, comm.rank), op, algorithm=algorithm).tobytes()
+            in_place(
+                comm.allreduce, values(kind, n, dtype, comm.rank), op, algorithm=algorithm
+            ).tobytes()
             for kind, n, op in cases
         ]
 
@@ -109,8 +112,8 @@ def test_the_collectives_of_zero_give_the_same_bits_also_on_unaligned_arrays(
             unaligned[:] = x
             results += [
                 comm.reduce_scatter(x, "mean").tobytes(),
-                comm.allgather(x).tobytes(),
-                comm.allgather(unaligned).tobytes(),
+                in_place(comm.allgather, x).tobytes(),
+                in_place(comm.allgather, unaligned).tobytes(),
             ]
         return results
 
@@ -125,8 +128,8 @@ def test_nodes_of_different_sizes_give_the_same_bits_with_a_trial_and_with_the_c
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "3")
 
     def program(comm):
-        return comm.allreduce(
-            values("normal", 9001, seed=comm.rank), algorithm="hierarchical"
+        return in_place(
+            comm.allreduce, values("normal", 9001, seed=comm.rank), algorithm="hierarchical"
         ).tobytes(), coded_bytes(comm) > 0
 
     runs = {}
@@ -147,8 +150,8 @@ def test_arrays_on_a_gpu_are_sent_plain_beside_coded_host_arrays(short, monkeypa
 
     def program(comm):
         x = values("normal", 5000, seed=comm.rank)
-        on_gpu = device.off(comm.allreduce(device.on(cupy, x)))
-        assert on_gpu.tobytes() == comm.allreduce(x).tobytes()
+        on_gpu = device.off(in_place(comm.allreduce, device.on(cupy, x)))
+        assert on_gpu.tobytes() == in_place(comm.allreduce, x).tobytes()
         return on_gpu.tobytes()
 
     on_and_off(monkeypatch, 2, program)
@@ -172,8 +175,10 @@ def test_fewer_bytes_are_sent(size, dtype, least, monkeypatch):
         monkeypatch.setenv("HPCAI_LOSSLESS", setting)
         threads.run(
             size,
-            lambda comm: comm.allreduce(
-                values("normal", 300_000, seed=comm.rank).astype(DTYPES[dtype]), algorithm="ring"
+            lambda comm: in_place(
+                comm.allreduce,
+                values("normal", 300_000, seed=comm.rank).astype(DTYPES[dtype]),
+                algorithm="ring",
             ),
         )
         totals.append(sum(sent) - sum(totals))

@@ -21,6 +21,7 @@ from hpcai.comm.algorithms.schedule import (
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.common.xp import bfloat16
 from tests.comm.algorithms import symbolic
+from tests.support.collectives import in_place
 from tests.support.nodes import on_nodes
 
 KINDS = ["allreduce", "reduce_scatter"]
@@ -79,7 +80,9 @@ def test_a_mean_of_f16_is_rounded_on_the_way_only_on_equal_nodes(hosts, dtype, m
 def test_a_communicator_rounds_once(monkeypatch, hosts):
     monkeypatch.setattr(to_owners, "RADIX", 4)
     terms = np.random.default_rng(0).integers(-255, 256, (len(hosts), 70_001))
-    for total in on_nodes(hosts, lambda comm: comm.allreduce(terms[comm.rank].astype(bfloat16))):
+    for total in on_nodes(
+        hosts, lambda comm: in_place(comm.allreduce, terms[comm.rank].astype(bfloat16))
+    ):
         assert total.tobytes() == terms.sum(0).astype(bfloat16).tobytes()
 
 

@@ -7,14 +7,15 @@ import numpy as np
 
 import hpcai
 from hpcai.reduce.reducers.codec_table import by_name
+from tests.support.collectives import in_place
 from tests.support.comm.tensors import CALLS, WITH_OUT
 
 OTHERS = {
     "barrier": lambda comm, x: (comm.barrier(), x)[1],
     "number": lambda comm, x: x * comm.allreduce(1.5),
     "object": lambda comm, x: x * comm.broadcast_object(comm.rank + 2),
-    "loss": lambda comm, x: comm.allgather(x.sum()),
-    "halves": lambda comm, x: (comm.reduce_scatter(x).mul_(3), comm.allgather(x))[1],
+    "loss": lambda comm, x: in_place(comm.allgather, x.sum()),
+    "halves": lambda comm, x: (comm.reduce_scatter(x).mul_(3), in_place(comm.allgather, x))[1],
     "irecv": lambda c, x: (c.send(x, 1 - c.rank), c.irecv(x, 1 - c.rank).wait(), x)[2],
     "numpy": lambda comm, x: (comm.iallreduce(x.numpy()).wait(), x)[1],
 }

@@ -12,6 +12,7 @@ from hpcai.comm.checking import checks
 from hpcai.common.xp import CPU_DTYPES, DTYPES
 from hpcai.errors import RankMismatch
 from hpcai.ops import native
+from tests.support.collectives import in_place
 from tests.support.comm.pacing import cut_finely
 
 UFUNCS = {"sum": np.add, "mean": np.add, "prod": np.multiply, "max": np.maximum, "min": np.minimum}
@@ -64,7 +65,7 @@ def assert_reduced(x, rows, op):
 def check_reductions(comm, name, algorithm, sizes=SIZES, make=np.copy):
     for n, op in itertools.product(sizes, operations(name)):
         rows = drawn(comm.size, n, name)
-        x = comm.allreduce(make(rows[comm.rank]), op, algorithm=algorithm)
+        x = in_place(comm.allreduce, make(rows[comm.rank]), op, algorithm=algorithm)
         assert_reduced(x, rows, op)
         assert len(set(comm.allgather_object(x.tobytes()))) == 1
         if algorithm in ("auto", "ring"):
@@ -110,7 +111,7 @@ def test_processes_reduce_alike(comm, algorithm):
 
 def test_the_mean_of_short_integers_is_right_on_many_ranks():
     means = threads.run(
-        20, lambda comm: comm.allreduce(np.array([255, 19], np.uint8), "mean").tolist()
+        20, lambda comm: in_place(comm.allreduce, np.array([255, 19], np.uint8), "mean").tolist()
     )
     assert means == [[255, 19]] * 20
 
@@ -118,9 +119,9 @@ def test_the_mean_of_short_integers_is_right_on_many_ranks():
 @pytest.mark.parametrize("algorithm", ["auto", "ring"])
 def test_an_infinite_part_leaves_the_other_part_of_a_mean(algorithm):
     def program(comm):
-        return comm.allreduce(np.array([complex(np.inf, comm.rank)]), "mean", algorithm=algorithm)[
-            0
-        ]
+        return in_place(
+            comm.allreduce, np.array([complex(np.inf, comm.rank)]), "mean", algorithm=algorithm
+        )[0]
 
     assert threads.run(3, program) == [complex(np.inf, 1)] * 3
 
@@ -132,15 +133,19 @@ def test_mpi4pys_operations_are_taken(comm):
     rows = drawn(comm.size, 10, "ui16")
     for op, name in ((MPI.SUM, "sum"), (MPI.PROD, "prod"), (MPI.MAX, "max"), (MPI.MIN, "min")):
         assert_reduced(
-            comm.allreduce(rows[comm.rank].copy(), op if comm.rank else name), rows, name
+            in_place(comm.allreduce, rows[comm.rank].copy(), op if comm.rank else name), rows, name
         )
         assert_reduced(comm.iallreduce(rows[comm.rank].copy(), op).wait(), rows, name)
         assert_reduced(
             comm.reduce_scatter(rows[comm.rank].copy(), op=op), rows[:, comm.chunk(10)], name
         )
     flags = [True, False, comm.rank == 0]
-    assert comm.allreduce(np.array(flags), MPI.LOR).tolist() == [True, False, True]
-    assert comm.allreduce(np.array(flags), MPI.LAND).tolist() == [True, False, comm.size == 1]
+    assert in_place(comm.allreduce, np.array(flags), MPI.LOR).tolist() == [True, False, True]
+    assert in_place(comm.allreduce, np.array(flags), MPI.LAND).tolist() == [
+        True,
+        False,
+        comm.size == 1,
+    ]
     for op in (MPI.REPLACE, MPI.MAXLOC, MPI.OP_NULL):
         with pytest.raises(ValueError, match="unknown op of mpi4py; there are sum"):
             comm.allreduce(np.ones(3, np.int32), op)
@@ -158,9 +163,9 @@ def field(rank, dtype=np.complex128, shape=(3, 4, 5)):
 def test_fortran_order_stays_and_changes_no_value(algorithm, dtype, op):
     def program(comm):
         for call in (
-            lambda x: comm.allreduce(x, op, algorithm=algorithm),
+            lambda x: in_place(comm.allreduce, x, op, algorithm=algorithm),
             lambda x: comm.reduce_scatter(x, op, algorithm=algorithm),
-            lambda x: comm.allgather(x, algorithm=algorithm),
+            lambda x: in_place(comm.allgather, x, algorithm=algorithm),
             lambda x: comm.broadcast(x, 1, algorithm=algorithm),
             comm.alltoall,
         ):
@@ -170,7 +175,10 @@ def test_fortran_order_stays_and_changes_no_value(algorithm, dtype, op):
             assert got.tolist() == expected.tolist()
             assert got is x or (got.ndim == 1 and not got.flags.writeable)
             assert checks.is_fortran(x)
-        assert comm.allreduce(field(comm.rank, dtype), "mean").tolist() == field(1, dtype).tolist()
+        assert (
+            in_place(comm.allreduce, field(comm.rank, dtype), "mean").tolist()
+            == field(1, dtype).tolist()
+        )
 
     threads.run(3, program)
 

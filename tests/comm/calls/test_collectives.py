@@ -11,6 +11,7 @@ import pytest
 from hpcai.comm import threads
 from hpcai.common.xp import DTYPES
 from hpcai.ops import native
+from tests.support.collectives import in_place
 from tests.support.comm.pacing import cut_finely
 from tests.support.laws import OPS, RANKS, SIZES, assert_reduced, shares
 
@@ -49,8 +50,11 @@ def test_allreduce_equals_the_plain_reduction_with_the_same_bytes_on_all_ranks(n
     def program(comm):
         out = {}
         for n, op in itertools.product(SIZES, OPS):
-            out[n, op] = comm.allreduce(
-                array(comm, shares(size, n, name)[comm.rank]), op, algorithm=algorithm
+            out[n, op] = in_place(
+                comm.allreduce,
+                array(comm, shares(size, n, name)[comm.rank]),
+                op,
+                algorithm=algorithm,
             )
         return out
 
@@ -79,7 +83,7 @@ def test_reduce_scatter_then_allgather_is_allreduce(name, size, way):
             comm.allgather(x, algorithm=algorithm)
             if name != "bf16" or n <= 70:
                 # longer ones are reduced in blocks, whose chunks have other owners
-                assert x.tobytes() == comm.allreduce(y, op, algorithm=algorithm).tobytes()
+                assert x.tobytes() == in_place(comm.allreduce, y, op, algorithm=algorithm).tobytes()
 
     threads.run(size, program)
 
@@ -101,8 +105,8 @@ def test_halving_and_doubling(name, size, monkeypatch):
 
     def program(comm):
         return {
-            (n, op): comm.allreduce(
-                shares(size, n, name)[comm.rank], op, algorithm="halving_doubling"
+            (n, op): in_place(
+                comm.allreduce, shares(size, n, name)[comm.rank], op, algorithm="halving_doubling"
             )
             for n, op in calls
         }
@@ -123,7 +127,7 @@ def test_allgather_takes_any_dtype(size, way):
             whole = np.arange(size * 5).astype(dtype).reshape(size, 5)
             x = array(comm, np.zeros_like(whole))
             x[comm.rank] = whole[comm.rank]
-            assert comm.allgather(x, algorithm=algorithm) is x
+            comm.allgather(x, algorithm=algorithm)
             assert (x == whole).all()
 
     threads.run(size, program)
@@ -144,7 +148,7 @@ def test_alltoall_is_a_transposition(size, way, monkeypatch):
                 (np.arange(size * k) + 1000 * r).astype(dtype).reshape(size, k)[comm.rank]
                 for r in range(size)
             ]
-            assert comm.alltoall(x) is x
+            comm.alltoall(x)
             assert (x == np.array(expected).reshape(size, k)).all()
         with pytest.raises(ValueError, match="a row for each"):
             comm.alltoall(np.zeros((size + 1, 2)))
@@ -160,7 +164,7 @@ def test_elements_longer_than_a_segment_are_moved(size, way):
     def program(comm):
         values = np.arange(size * 40_000, dtype="f8").reshape(size, -1) + 0.5 * comm.rank
         rows = array(comm, values).view("V320000")
-        assert comm.alltoall(rows) is rows
+        comm.alltoall(rows)
         own_row = np.arange(size * 40_000, dtype="f8").reshape(size, -1)[comm.rank]
         assert (rows.view("f8") == own_row + 0.5 * np.arange(size)[:, None]).all()
         comm.broadcast(rows, size - 1, algorithm=algorithm)
@@ -194,7 +198,7 @@ def test_16_bit_sums_are_rounded_once(name):
         x = np.full(5, 256.0 if comm.rank == 0 else 0.5 if name == "bf16" else 0.0625).astype(
             DTYPES[name]
         )
-        return comm.allreduce(x)
+        return in_place(comm.allreduce, x)
 
     result = threads.run(7, program)[0].astype(np.float64)
     exact = 256.0 + 6 * (0.5 if name == "bf16" else 0.0625)
@@ -203,9 +207,9 @@ def test_16_bit_sums_are_rounded_once(name):
 
 def test_the_mean_of_f16_does_not_overflow():
     assert (
-        threads.run(3, lambda comm: comm.allreduce(np.full(4, 60000, np.float16), "mean"))[
-            0
-        ].tolist()
+        threads.run(
+            3, lambda comm: in_place(comm.allreduce, np.full(4, 60000, np.float16), "mean")
+        )[0].tolist()
         == [60000.0] * 4
     )
 
@@ -239,7 +243,7 @@ def test_nan_and_infinity_reach_every_rank():
         x = np.array(
             [np.nan if comm.rank == 1 else 1.0, np.inf if comm.rank == 2 else 1.0, 1.0], np.float32
         )
-        return comm.allreduce(x.copy(), "max"), comm.allreduce(x.copy(), "sum")
+        return in_place(comm.allreduce, x.copy(), "max"), in_place(comm.allreduce, x.copy(), "sum")
 
     for highest, total in threads.run(3, program):
         np.testing.assert_array_equal(highest, [np.nan, np.inf, 1])
@@ -297,8 +301,8 @@ def test_across_nodes(name, size, per_node, monkeypatch):
         assert comm.dispatch.memory is None
         out = {}
         for n, op in itertools.product(SIZES, OPS):
-            out[n, op] = comm.allreduce(
-                shares(size, n, name)[comm.rank], op, algorithm="hierarchical"
+            out[n, op] = in_place(
+                comm.allreduce, shares(size, n, name)[comm.rank], op, algorithm="hierarchical"
             )
         assert comm.split_by_node().size in (per_node, size % per_node)
         return out
@@ -315,7 +319,7 @@ def test_the_variable_of_the_algorithm_does_not_change_how_a_larger_node_sums(se
 
     def program(comm):
         x = np.random.default_rng(comm.rank).standard_normal(500, np.float32)
-        return comm.allreduce(x, algorithm="hierarchical").tobytes()
+        return in_place(comm.allreduce, x, algorithm="hierarchical").tobytes()
 
     expected = threads.run(5, program)
     monkeypatch.setenv("HPCAI_ALGORITHM", setting)

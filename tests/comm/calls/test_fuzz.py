@@ -23,6 +23,7 @@ from hpcai.comm import threads
 from hpcai.common.text import counted
 from hpcai.common.xp import DTYPES
 from hpcai.errors import RankMismatch
+from tests.support.collectives import in_place
 from tests.support.comm.late import LateTransport
 from tests.support.comm.pacing import cut_finely
 from tests.support.laws import OPS, assert_reduced, shares
@@ -194,7 +195,7 @@ def call(group, drawn, x, parts):
             group.reduce_scatter(x, op, algorithm=algorithm), parts, group.chunk(drawn.n), drawn
         )
     elif kind == "allgather":
-        assert_same(group.allgather(x, algorithm=algorithm), gathered(group, parts))
+        assert_same(in_place(group.allgather, x, algorithm=algorithm), gathered(group, parts))
     elif kind == "alltoall":
         group.alltoall(x.reshape(group.size, -1))
         assert_same(

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
+from tests.support.collectives import in_place
 
 
 def sums(comm):
@@ -14,7 +15,7 @@ def sums(comm):
             group = comm.group(members, tag)
             assert group.rank == members.index(comm.rank)
             assert list(group.transport.ranks) == [comm.transport.ranks[rank] for rank in members]
-            results.append(group.allreduce(np.array([comm.rank + 1.0])).item())
+            results.append(in_place(group.allreduce, np.array([comm.rank + 1.0])).item())
     return results
 
 

@@ -15,6 +15,7 @@ from hpcai.comm.watchdog import background
 from hpcai.common.xp import DTYPES
 from hpcai.ops import native
 from hpcai.reduce.reducers.wire import flat_call
+from tests.support.collectives import in_place
 from tests.support.teams import watched_team, with_threads
 
 pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
@@ -45,10 +46,10 @@ def results_of(comm):
                 comm.reduce_scatter,
                 comm.allgather,
                 lambda x: comm.broadcast(x, 1),
-                lambda x: comm.alltoall(x.reshape(comm.size, -1)),
+                lambda x: in_place(comm.alltoall, x.reshape(comm.size, -1)),
                 lambda x: comm.allgatherv(x[comm.rank :]),
-                lambda x: comm.allreduce(x.astype(DTYPES["bf16"]), "mean"),
-                lambda x: comm.allreduce(x.view(np.int32), "bxor"),
+                lambda x: in_place(comm.allreduce, x.astype(DTYPES["bf16"]), "mean"),
+                lambda x: in_place(comm.allreduce, x.view(np.int32), "bxor"),
                 hpcai.GradientReducer(comm, "fp8").mean,
                 hpcai.GradientReducer(comm, "int8sum").mean,
             ):

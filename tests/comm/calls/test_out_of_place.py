@@ -19,6 +19,7 @@ from hpcai.common.xp import bfloat16
 from hpcai.errors import RankMismatch, UsageError
 from hpcai.ops import native
 from tests.support import device
+from tests.support.collectives import in_place
 from tests.support.command import wait_for
 from tests.support.nodes import on_nodes
 
@@ -218,7 +219,10 @@ def test_mpi4pys_operations_on_arrays_and_numbers(comm):
     x = np.array([0, 5, 6 + comm.rank, comm.rank], np.int16)
     for name in UFUNCS:
         op = getattr(MPI, name.upper())
-        assert_same(comm.allreduce(x.copy(), op), comm.allreduce(x.copy(), name, algorithm="mpi"))
+        assert_same(
+            in_place(comm.allreduce, x.copy(), op),
+            in_place(comm.allreduce, x.copy(), name, algorithm="mpi"),
+        )
         assert_same(comm.reduce(x, op), comm.reduce(x, name))
         number = comm.rank > 0 if name.startswith("l") else 2**70 + 5 + comm.rank
         assert comm.allreduce(number, op) == comm.mpi.allreduce(number, op)
@@ -242,7 +246,7 @@ def test_reduce_takes_the_types_of_allreduce(monkeypatch, per_node):
     def program(comm):
         for dtype, op in cases:
             x = (np.arange(50) * (comm.rank + 1) % 127).astype(dtype)
-            total = comm.allreduce(x.copy(), op)
+            total = in_place(comm.allreduce, x.copy(), op)
             assert_same(comm.reduce(x, op, 2), total if comm.rank == 2 else None)
 
     threads.run(3, program)
@@ -370,7 +374,7 @@ def test_ranks_that_a_leader_releases():
             comm.dispatch.memory.follow(BarrierPlan("one", 0))
         check_cases(comm, range(4), [30, 30_000], functools.partial(by_numpy, comm.rank))
         with pytest.raises(RankMismatch):
-            comm.gather(ONES) if comm.rank == 1 else comm.allreduce(np.ones(3))
+            comm.gather(ONES) if comm.rank == 1 else in_place(comm.allreduce, np.ones(3))
 
     threads.run(3, program)
 
@@ -386,7 +390,7 @@ DIFFERENT = {
     "rows": lambda comm: comm.alltoallv(ONES[:, comm.rank :], [1, 1]),
     "new calls": lambda comm: comm.gather(ONES) if comm.rank else comm.reduce(ONES),
     "old and new calls": lambda comm: (
-        comm.allgatherv(ONES) if comm.rank else comm.allgather(np.zeros(2, np.int64))
+        comm.allgatherv(ONES) if comm.rank else in_place(comm.allgather, np.zeros(2, np.int64))
     ),
     "a barrier": lambda comm: comm.gather(np.ones(100_000)) if comm.rank else comm.barrier(),
 }
@@ -467,7 +471,7 @@ def check_library(make, to_list, is_writable=True):
                 comm.reduce(x, "max") if rank == 0 else comm.reduce(x, "max") or x,
                 [[1, 2], [3, 4]],
             ),
-            "allreduce": (comm.allreduce(make([1, rank])), [2, 1]),
+            "allreduce": (in_place(comm.allreduce, make([1, rank])), [2, 1]),
             "broadcast": (comm.broadcast(make([1, rank]), 1), [1, 1]),
         }
         if is_writable:
@@ -522,7 +526,9 @@ def test_arrays_of_cupy():
 
     def program(comm):
         return (
-            comm.allreduce(cupy.asarray(np.array([5 + comm.rank], np.int32)), "bxor").get().tolist()
+            in_place(comm.allreduce, cupy.asarray(np.array([5 + comm.rank], np.int32)), "bxor")
+            .get()
+            .tolist()
         )
 
     assert threads.run(2, program) == [[3]] * 2

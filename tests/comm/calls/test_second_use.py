@@ -10,6 +10,7 @@ import pytest
 
 import hpcai
 from hpcai.errors import UsageError
+from tests.support.collectives import in_place
 
 
 @pytest.fixture(autouse=True, params=["1", "0"], ids=["memory", "messages"])
@@ -37,9 +38,11 @@ def test_two_communicators_of_the_same_ranks_keep_their_values_apart():
         for turn in (1, 2):
             x = np.array([10.0 * row + column]) * turn
             y = np.array([10.0 * row + column]) * turn
-            results.append((along.allreduce(x)[0], across.allreduce(y, "max")[0]))
+            results.append(
+                (in_place(along.allreduce, x)[0], in_place(across.allreduce, y, "max")[0])
+            )
         inner = along.split(column // 2)  # one of one
-        results.append((inner.size, inner.allreduce(np.array([1]))[0]))
+        results.append((inner.size, in_place(inner.allreduce, np.array([1]))[0]))
         results.append(
             (
                 across.broadcast(np.array([comm.rank]), 0)[0],
@@ -70,7 +73,7 @@ def test_groups_of_some_ranks_are_others_for_other_tags():
         first = comm.group([0, 2, 3])
         other = comm.group([3, 0, 2], tag=1)
         sums = (
-            first.allreduce(np.array([comm.rank])),
+            in_place(first.allreduce, np.array([comm.rank])),
             other.reduce_scatter(np.arange(3) * (comm.rank + 1)),
         )
         return first.rank, other.rank, sums[0][0], sums[1].tolist()
@@ -122,7 +125,7 @@ def test_a_collective_that_failed_is_done_too():
         polled(request)
         with pytest.raises(ValueError, match="median"):
             request.wait()
-        return comm.allreduce(np.ones(1))[0]
+        return in_place(comm.allreduce, np.ones(1))[0]
 
     assert hpcai.run_threads(2, program) == [2.0, 2.0]
 

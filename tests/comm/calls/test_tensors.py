@@ -15,6 +15,7 @@ from hpcai.errors import RankMismatch
 from hpcai.ops import foreign, native
 from tests.support import command, device
 from tests.support.call_counts import warm_calls
+from tests.support.collectives import in_place
 from tests.support.comm.tensors import CALLS, IN_PLACE, READING, WITH_OUT
 
 LIBRARIES = ("torch", "jax", "cupy")
@@ -117,7 +118,7 @@ def test_a_value_without_axes_is_gathered_as_a_number_is(move, size):
             assert list(call(comm.rank)) == list(ranks)
             assert list(call(1.0 * comm.rank, out=np.empty(size))) == list(ranks)
         assert float(x) == comm.rank
-        assert float(comm.allreduce(x)) == ranks.sum()
+        assert float(in_place(comm.allreduce, x)) == ranks.sum()
 
     threads.run(size, program)
 
@@ -129,7 +130,7 @@ def test_changes_of_a_chunk_reach_allgather_or_there_is_a_warning():
     def program(comm):
         for x in (torch.ones(2, 3), torch.ones(6)[::2], torch.tensor(1.0).reshape(1)):
             comm.reduce_scatter(x).mul_(3)
-            assert (comm.allgather(x) == 6).all()
+            assert (in_place(comm.allgather, x) == 6).all()
 
     threads.run(2, program)
     with pytest.warns(UserWarning, match="reduce_scatter returns a copy"):
@@ -147,7 +148,7 @@ def test_a_repeated_call_on_tensors_goes_the_way_of_numpy_arrays(comm):
     size = comm.size
     reducer = {np.ndarray: hpcai.GradientReducer(comm), torch.Tensor: hpcai.GradientReducer(comm)}
     calls = {
-        "allreduce": lambda x, out: comm.allreduce(x),
+        "allreduce": lambda x, out: in_place(comm.allreduce, x),
         "allreduce with out": lambda x, out: comm.allreduce(x, out=out),
         "broadcast": lambda x, out: comm.broadcast(x),
         "allgather": lambda x, out: comm.allgather(x[0], out),
@@ -179,7 +180,7 @@ def test_a_repeated_call_reads_its_tensor_anew(monkeypatch, per_node):
     def program(comm):
         x = torch.ones(4)
         for length in (4, 4, 50_000, 4):
-            assert comm.allreduce(x.resize_(length).fill_(1)).tolist() == [2] * length
+            assert in_place(comm.allreduce, x.resize_(length).fill_(1)).tolist() == [2] * length
         hpcai.GradientReducer(comm).mean([x])
         x.untyped_storage().resize_(64)  # which `Tensor.numpy` would forbid
         with pytest.raises(RankMismatch, match=r"float32\[4\].*float32\[2, 2\]"):
@@ -228,7 +229,7 @@ def test_a_call_that_cuts_the_graph_warns_at_the_line_of_the_program():
     calls = [
         *READING.values(),
         *(lambda c, x, call=call: call(c, x, out=torch.ones(2, 3)) for call in WITH_OUT.values()),
-        lambda comm, x: comm.allgather(x.sum()),
+        lambda comm, x: in_place(comm.allgather, x.sum()),
     ]
     x = torch.ones(2, 3, requires_grad=True)
     for call in calls:
@@ -267,7 +268,7 @@ def test_the_advice_for_a_tensor_that_cannot_be_written_keeps_the_result():
                 comm.allreduce(x)
             methods = [word for word in str(raised.value).split() if word.startswith("x.")]
             advice = methods[-1 if torch.is_tensor(x) else 0].rstrip(",")
-            assert comm.allreduce(eval(advice)).tolist() == [2] * 3
+            assert in_place(comm.allreduce, eval(advice)).tolist() == [2] * 3
 
     threads.run(2, program)
 

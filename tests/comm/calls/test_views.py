@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 from hpcai.errors import RankMismatch
+from tests.support.collectives import in_place
 from tests.support.nodes import on_nodes
 
 PARTICLE = np.dtype([("x", "f8"), ("id", "i8"), ("v", "f8")])
@@ -26,8 +27,8 @@ def check_fields(comm):
 
     calls = [
         (lambda x, out: comm.broadcast(out), [0] * size),
-        (lambda x, out: comm.allgather(out), everyone),
-        (lambda x, out: comm.alltoall(out), everyone),
+        (lambda x, out: in_place(comm.allgather, out), everyone),
+        (lambda x, out: in_place(comm.alltoall, out), everyone),
         (lambda x, out: comm.broadcast(x, out=out), [0] * size),
         (lambda x, out: comm.allgather(x[:1], out), everyone),
         (lambda x, out: comm.alltoall(x, out), everyone),

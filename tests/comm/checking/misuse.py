@@ -29,6 +29,7 @@ from hpcai.comm import threads
 from hpcai.comm.watchdog.background import Background
 from hpcai.common.xp import DTYPES, float8
 from hpcai.errors import HpcaiError, Preempted, UsageError
+from tests.support.collectives import in_place
 
 CELL_S = 30.0
 """How long a cell may take on a loaded machine."""
@@ -218,7 +219,9 @@ cells(
     color_of_numpy=lambda c: right(c.split(np.int32(0), np.int64(-c.rank)).rank == 1 - c.rank),
     color_truth=lambda c: right(c.split(c.rank > 0).size == 1),
     color_None=lambda c: right((c.split([None, 0][c.rank]) is None) == (c.rank == 0)),
-    empty_of_no_elements=lambda c: right(c.allreduce(c.symmetric_empty((0, 3))).shape == (0, 3)),
+    empty_of_no_elements=lambda c: right(
+        in_place(c.allreduce, c.symmetric_empty((0, 3))).shape == (0, 3)
+    ),
     empty_of_one=lambda c: right(c.symmetric_empty(()).shape == ()),
 )
 cells(
@@ -251,11 +254,11 @@ def bool_or_and(comm):
     for algorithm in ("auto", "ring"):
         x = np.array([[0, 0, 1, 1], [0, 1, 0, 1]], bool)[comm.rank]
         right(
-            comm.allreduce(x.copy(), "max", algorithm=algorithm).tolist()
+            in_place(comm.allreduce, x.copy(), "max", algorithm=algorithm).tolist()
             == [False, True, True, True]
         )
         right(
-            comm.allreduce(x.copy(), "min", algorithm=algorithm).tolist()
+            in_place(comm.allreduce, x.copy(), "min", algorithm=algorithm).tolist()
             == [False, False, False, True]
         )
         right(
@@ -269,7 +272,7 @@ def memory_mapped_file(comm):
     with tempfile.TemporaryDirectory() as folder:
         x = np.memmap(os.path.join(folder, "x"), "f4", "w+", shape=(5,))
         x[:] = comm.rank
-        right((comm.allreduce(x) == 1).all() and type(x) is np.memmap)
+        right((in_place(comm.allreduce, x) == 1).all() and type(x) is np.memmap)
 
 
 def algorithms(comm):
@@ -359,7 +362,7 @@ def awaited_during_collectives(comm):
     x = np.zeros(20_000)
     y = np.full(20_000, 7.0)
     pending = [comm.irecv(x, 1 - comm.rank, lane) for lane in (0,)]
-    total = comm.allreduce(np.ones(50_000), algorithm="ring")
+    total = in_place(comm.allreduce, np.ones(50_000), algorithm="ring")
     comm.isend(y, 1 - comm.rank).wait()
     pending[0].wait()
     right((total == 2).all() and (x == 7).all())
@@ -389,7 +392,7 @@ def group_after_its_parent(comm):
     child = parent.split(0)
     del parent
     gc.collect()
-    right(child.allreduce(np.ones(3))[0] == 2)
+    right(in_place(child.allreduce, np.ones(3))[0] == 2)
 
 
 @cell("lifetimes")
@@ -400,7 +403,7 @@ def symmetric_array_after_its_communicator(comm):
     gc.collect()
     x[:] = comm.rank
     comm.barrier()
-    right((x == comm.rank).all() and comm.allreduce(x)[0] == 1)
+    right((x == comm.rank).all() and in_place(comm.allreduce, x)[0] == 1)
     del x
     gc.collect()
 
@@ -409,7 +412,7 @@ def symmetric_array_after_its_communicator(comm):
 def use_after_leave(comm):
     comm.leave()
     comm.leave()
-    right(comm.allreduce(np.ones(3))[0] == 2)
+    right(in_place(comm.allreduce, np.ones(3))[0] == 2)
 
 
 # Threads and callbacks.
@@ -458,8 +461,8 @@ def two_at_once(comm):
     thread.start()
     going = True
     while going:
-        right((comm.allreduce(np.ones(100)) == 2).all())
-        going = comm.allreduce(np.array([float(not refused)]), "max")[0]
+        right((in_place(comm.allreduce, np.ones(100)) == 2).all())
+        going = in_place(comm.allreduce, np.array([float(not refused)]), "max")[0]
     thread.join()
     raise refused[0]
 
@@ -471,7 +474,7 @@ def after_the_one_that_made_it(comm):
     carrier.start(lambda: outcomes.append(comm.split(0)))
     carrier.wait()
     elsewhere(lambda: outcomes.append(1))
-    right(comm.allreduce(np.ones(2))[0] == 2)
+    right(in_place(comm.allreduce, np.ones(2))[0] == 2)
 
 
 def carried(comm, also):
@@ -501,7 +504,7 @@ cells(
     another_thread_gives=lambda c: carried(
         c, lambda carrier: elsewhere(lambda: carrier.start(c.barrier))
     ),
-    no_call=lambda c: Background().start(c.allreduce(np.ones(3))),
+    no_call=lambda c: Background().start(in_place(c.allreduce, np.ones(3))),
 )
 
 
@@ -526,7 +529,7 @@ def gives_more_in_a_call(comm):
     x = np.ones(10)
     carrier.start(lambda: carrier.start(comm.allreduce, x))
     carrier.wait()
-    right((x == 2).all() and comm.allreduce(np.ones(3))[0] == 2)
+    right((x == 2).all() and in_place(comm.allreduce, np.ones(3))[0] == 2)
 
 
 @cell("Background")
@@ -536,7 +539,7 @@ def goes_on_after_an_error(comm):
     carrier.start(comm.allreduce, np.ones(3))
     with contextlib.suppress(TypeError):
         carrier.wait()
-    right(comm.allreduce(np.ones(3))[0] == 2)
+    right(in_place(comm.allreduce, np.ones(3))[0] == 2)
 
 
 @cell("callbacks", "UsageError", only_mpi=True)
@@ -585,7 +588,7 @@ def call_in_a_finalizer(comm):
         carrier.start(call, thing)
         del thing
         carrier.wait()  # all ranks' finalizers make the same call in the same place
-        right(comm.allreduce(np.ones(3))[0] == 2)
+        right(in_place(comm.allreduce, np.ones(3))[0] == 2)
     finally:
         sys.unraisablehook = before
 
@@ -666,7 +669,7 @@ def in_a_fork(body) -> int:
 
 def refused_in_a_fork(comm, call) -> None:
     code = in_a_fork(call)
-    right(comm.allreduce(np.ones(100))[0] == 2)
+    right(in_place(comm.allreduce, np.ones(100))[0] == 2)
     assert code == 7, f"the child ended with {code}"
     raise UsageError("in the child")
 
@@ -706,7 +709,7 @@ def child_that_exits_as_Python_does(comm):
             sys.stderr = open(os.devnull, "w")  # noqa: SIM115
             raise EndsHere(how)
         right(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) in (5, 1))
-        right(comm.allreduce(np.ones(3))[0] == 2)
+        right(in_place(comm.allreduce, np.ones(3))[0] == 2)
 
 
 class EndsHere(BaseException):
@@ -719,17 +722,19 @@ class EndsHere(BaseException):
 def workers_that_load_data(comm):
     with multiprocessing.get_context("fork").Pool(2) as pool:
         right(pool.map(abs, [-1, -2]) == [1, 2])
-        right(comm.allreduce(np.ones(3))[0] == 2)
-    right(comm.allreduce(np.ones(3))[0] == 2)
+        right(in_place(comm.allreduce, np.ones(3))[0] == 2)
+    right(in_place(comm.allreduce, np.ones(3))[0] == 2)
 
 
 @cell("fork", only_mpi=True)
 def ranks_as_threads_in_a_child(comm):
     right(
-        in_a_fork(lambda: right(threads.run(2, lambda c: c.allreduce(np.ones(2))[0]) == [2, 2]))
+        in_a_fork(
+            lambda: right(threads.run(2, lambda c: in_place(c.allreduce, np.ones(2))[0]) == [2, 2])
+        )
         == 0
     )
-    right(comm.allreduce(np.ones(3))[0] == 2)
+    right(in_place(comm.allreduce, np.ones(3))[0] == 2)
 
 
 def outcome(comm: Any, cell: Cell) -> str:

@@ -39,7 +39,7 @@ got = []
 started = [threading.Thread(target=lambda: got.append(hpcai.init())) for _ in range(4)]
 [thread.start() for thread in started], [thread.join() for thread in started]
 assert len(set(map(id, got))) == 1
-assert got[0].allreduce(np.ones(2))[0] == 2
+assert got[0].allreduce(np.ones(2), out='new')[0] == 2
 """
 NOT_WAITED_FOR = """
 import threading, hpcai, numpy as np

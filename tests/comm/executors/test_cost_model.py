@@ -13,6 +13,7 @@ from hpcai.comm.algorithms.table import ALGORITHMS, WorldShape
 from hpcai.comm.base import tuning_cache
 from hpcai.comm.executors import cost_model
 from hpcai.comm.executors.cost_model import Constants
+from tests.support.collectives import in_place
 
 SHAPE = WorldShape(nodes=4, per_node=4, ranks=16)
 TRUE = cost_model.with_measured_node(Constants(2e-5, 8e-9, 3e-10, 1e-5, 4e-10, 9e-5, 9e-9))
@@ -258,7 +259,7 @@ def test_all_ranks_choose_the_same_algorithm_and_a_variable_overrides_it(monkeyp
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
 
     def program(comm):
-        x = comm.allreduce(np.full(100, comm.rank + 1.0))
+        x = in_place(comm.allreduce, np.full(100, comm.rank + 1.0))
         return comm.selection().shape, x.tolist() == [10.0] * 100
 
     assert threads.run(4, program) == [(WorldShape(2, 2, 4), True)] * 4

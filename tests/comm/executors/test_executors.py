@@ -25,6 +25,7 @@ from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.errors import RankFailed, RankMismatch, UsageError
 from hpcai.ops import native, wire
 from hpcai.reduce.reducers.wire import flat_call
+from tests.support.collectives import in_place
 from tests.support.comm.compressed import cut_into_short_stages, steps_of
 from tests.support.comm.compressed import random_call as random_compressed_call
 from tests.support.comm.executors import across_nodes, random_call
@@ -68,7 +69,9 @@ def test_both_executors_give_the_same_bytes_in_wire_formats(comm, monkeypatch, p
         assert all(np.array_equal(first, other) for other in others)
         given, delivered, residual = first
         comm.require_same(delivered=delivered)
-        np.testing.assert_allclose(delivered, comm.allreduce(given - residual, "mean"), atol=1e-5)
+        np.testing.assert_allclose(
+            delivered, in_place(comm.allreduce, given - residual, "mean"), atol=1e-5
+        )
 
 
 @pytest.mark.parametrize("size", [4, 5])
@@ -96,7 +99,7 @@ def different_calls(comm):
             for kind in ("allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")
         ]
     calls += [
-        (lambda x, name=name: comm.allreduce(x, algorithm=name), x)
+        (lambda x, name=name: in_place(comm.allreduce, x, algorithm=name), x)
         for name in ("ring", "halving_doubling")
     ]
     without_array = (
@@ -107,7 +110,7 @@ def different_calls(comm):
     return [
         *calls,
         *((call, x) for call in without_array),
-        (lambda x: comm.allreduce(x, "unknown"), x),
+        (lambda x: in_place(comm.allreduce, x, "unknown"), x),
     ]
 
 
@@ -119,7 +122,7 @@ def check_all_pairs(comm):
         with pytest.raises(ValueError if number == len(calls) - 1 else RankMismatch):
             call(x)
         assert (x == comm.rank + 1).all()
-    assert comm.allreduce(np.ones(1))[0] == comm.size
+    assert in_place(comm.allreduce, np.ones(1))[0] == comm.size
 
 
 @pytest.mark.mpi(min_size=2)
@@ -191,7 +194,7 @@ def test_a_wait_runs_signal_handlers_and_refuses_their_calls(comm, monkeypatch):
         threading.Thread(target=signal_when_waiting, daemon=True).start()
     else:
         comm.barrier()
-    assert nodes.allreduce(np.ones(3))[0] == nodes.size
+    assert in_place(nodes.allreduce, np.ones(3))[0] == nodes.size
     signal.signal(signal.SIGUSR2, before)
     assert len(refusals) == (nodes.rank == 0)
     assert nodes.rank or nodes.waited_s > 0
@@ -202,7 +205,7 @@ def test_a_wait_runs_signal_handlers_and_refuses_their_calls(comm, monkeypatch):
 def test_schedules_that_were_dropped_are_built_again(comm, monkeypatch):
     nodes = across_nodes(comm, monkeypatch)
     for length in (*range(1100), 0, 1, 1099):
-        assert (nodes.allreduce(np.ones(length, np.float32)) == nodes.size).all()
+        assert (in_place(nodes.allreduce, np.ones(length, np.float32)) == nodes.size).all()
 
 
 @needs_kernels
@@ -213,7 +216,7 @@ def test_an_mpi_of_any_name_gets_the_native_executor(comm, monkeypatch, vendor):
     monkeypatch.setattr(comm.transport.MPI, "get_vendor", lambda: (vendor, (8, 1, 0)))
     nodes = across_nodes(comm, monkeypatch)
     assert nodes.runner.why_python == ""
-    assert nodes.allreduce(np.ones(1))[0] == nodes.size
+    assert in_place(nodes.allreduce, np.ones(1))[0] == nodes.size
 
 
 @needs_kernels
@@ -228,9 +231,9 @@ def test_a_job_says_once_that_it_has_left_a_fast_path(comm, monkeypatch, capsys)
         nodes.iallreduce(np.ones(1)).wait()
     said = capsys.readouterr().err
     counts = np.array([said.count("run in Python"), said.count("without MPI_THREAD_")])
-    assert comm.allreduce(counts).tolist() == [1, 1]
+    assert in_place(comm.allreduce, counts).tolist() == [1, 1]
     assert "unknown" in nodes.runner.why_python
-    assert nodes.allreduce(np.ones(1))[0] == nodes.size
+    assert in_place(nodes.allreduce, np.ones(1))[0] == nodes.size
 
 
 @needs_kernels
@@ -253,7 +256,7 @@ def test_waiting_on_the_node_for_a_transfer_is_no_lateness(monkeypatch):
         return send(transport, x, to, lane)
 
     def program(comm):
-        x = comm.allreduce(np.ones(1 << 16, np.float32))
+        x = in_place(comm.allreduce, np.ones(1 << 16, np.float32))
         before = comm.waited_s
         in_openings = comm.runner.executor.waited_s
         comm.allreduce(x)
@@ -271,7 +274,7 @@ def test_calls_whose_routines_were_dropped_are_planned_again(monkeypatch):
 
     def program(comm):
         for n in (1, 2, 3, 1, 4, 2):
-            assert comm.allreduce(np.full(n, comm.rank + 1.0)).tolist() == [3] * n
+            assert in_place(comm.allreduce, np.full(n, comm.rank + 1.0)).tolist() == [3] * n
             assert 1 <= len(comm.dispatch.plans) <= 2
 
     threads.run(2, program)

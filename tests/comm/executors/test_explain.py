@@ -8,6 +8,7 @@ from hpcai.comm import threads
 from hpcai.comm.executors import explain
 from hpcai.ops import native
 from tests.support import command
+from tests.support.collectives import in_place
 from tests.support.logs import lines_of_log
 
 pytestmark = pytest.mark.skipif(not native.is_native(), reason="the kernels are not built")
@@ -25,7 +26,7 @@ def test_calls_of_all_sizes_give_a_line_for_each_power_of_two(monkeypatch, node,
 
     def program(comm):
         for length in 2 * [*range(1, 64)]:
-            assert comm.allreduce(np.ones(length, np.float32))[0] == 2
+            assert in_place(comm.allreduce, np.ones(length, np.float32))[0] == 2
 
     transports, *calls = logged(2, program)
     assert ("since HPCAI_NODE=0" in transports) == (node == "0")

@@ -19,6 +19,7 @@ from hpcai.common.xp import DTYPES
 from hpcai.errors import RankMismatch
 from hpcai.ops import native
 from tests.comm.algorithms import symbolic
+from tests.support.collectives import in_place
 from tests.support.comm.executors import across_nodes, random_call
 from tests.support.comm.links import links_of
 from tests.support.comm.pacing import cut_finely
@@ -39,7 +40,7 @@ def defaults(monkeypatch):
 
 
 def after_a_long_call(comm, length=LONG):
-    x = comm.allreduce(np.full(length, comm.rank + 1, np.float32))
+    x = in_place(comm.allreduce, np.full(length, comm.rank + 1, np.float32))
     assert (x == comm.size * (comm.size + 1) // 2).all()
     return comm.runner.links
 
@@ -268,7 +269,7 @@ def test_the_longest_arrays_are_sent_without_a_copy_unless_one_rank_forbids_it(
     monkeypatch.setattr(nodes.runner, "agree", lambda *call: barriers.append(call) or agree(*call))
     values = np.arange(comm.size << 18, dtype=np.float32) % 1021
     for _ in range(3):
-        x = nodes.allreduce(values * (comm.rank + 1), algorithm="ring")
+        x = in_place(nodes.allreduce, values * (comm.rank + 1), algorithm="ring")
         result = x.copy()
         x[:] = 77
         assert (result == values * (comm.size * (comm.size + 1) // 2)).all()

@@ -16,6 +16,7 @@ from hpcai.common.xp import bfloat16
 from hpcai.doctor import trial_job, tuning
 from hpcai.ops.gpu import collective_launches, launches
 from tests.support import device
+from tests.support.collectives import in_place
 from tests.support.comm.actions import decoded
 from tests.support.comm.executor import KINDS, assert_as_on_cpu, let_threads_take_gpus, run_on_gpus
 
@@ -119,7 +120,7 @@ def test_compression_on_one_node_stays_on_the_gpus(xp):
 
 def test_a_variable_gives_nccl_the_gpu_arrays_and_bf16_in_two_bytes(xp, monkeypatch, capfd):
     def program(comm):
-        assert comm.allreduce(np.ones(3)).tolist() == [2] * 3
+        assert in_place(comm.allreduce, np.ones(3)).tolist() == [2] * 3
         x = xp.asarray(np.full(70_000, comm.rank, bfloat16))
         nbytes = bytes_of("nccl_allreduce", lambda: hpcai.GradientReducer(comm).mean(x))
         assert (x.get() == 0.5).all()
@@ -140,7 +141,7 @@ def test_later_jobs_take_the_algorithm_that_tuning_found_for_each_size(xp, monke
 
     def program(comm, n):
         comm.allreduce(xp.ones(n, np.float32))  # a new communicator of NCCL makes a trial call
-        return bytes_of("nccl_allreduce", lambda: comm.allreduce(xp.ones(n, np.float32)))
+        return bytes_of("nccl_allreduce", lambda: in_place(comm.allreduce, xp.ones(n, np.float32)))
 
     monkeypatch.setattr(tuning, "measure", made_up)
     monkeypatch.setattr(tuning, "TURN_S", 0)
@@ -153,7 +154,9 @@ def test_later_jobs_take_the_algorithm_that_tuning_found_for_each_size(xp, monke
 def test_nccl_by_tuning_still_rounds_bf16_once(xp):
     def program(comm):
         device_of(comm, xp).winners = {8: "nccl"}
-        return comm.allreduce(xp.asarray(np.array([(256, 1, -256)[comm.rank]], bfloat16))).get()
+        return in_place(
+            comm.allreduce, xp.asarray(np.array([(256, 1, -256)[comm.rank]], bfloat16))
+        ).get()
 
     assert run_on_gpus(3, program) == [1] * 3
 

@@ -12,6 +12,7 @@ from hpcai.common.xp import DTYPES
 from hpcai.errors import RankMismatch, UsageError
 from hpcai.ops import native
 from tests.support import device
+from tests.support.collectives import in_place
 from tests.support.laws import OPS, SIZES, assert_reduced, shares
 
 pytestmark = [
@@ -62,7 +63,7 @@ def test_reductions_have_the_bytes_of_the_cpu(size, way):
             x = way(comm, values)
             y = way(comm, values)
             comm.allreduce(expected, op)
-            assert comm.allreduce(x, op) is x
+            comm.allreduce(x, op)
             assert x.get().tobytes() == expected.tobytes()
             own = comm.reduce_scatter(y, op)
             assert own.get().tobytes() == expected[comm.chunk(n)].tobytes()
@@ -84,9 +85,9 @@ def test_complex_and_unsigned_arrays_and_products_have_the_bytes_of_the_cpu(orde
             values = (np.arange(35).reshape(7, 5) + comm.rank).astype(dtype) * (
                 1 - 2j if dtype[0] == "c" else 1
             )
-            expected = comm.allreduce(values.copy(), op)
+            expected = in_place(comm.allreduce, values.copy(), op)
             x, y = (way(comm, values) if order == "C" else way(comm, values.T).T for _ in range(2))
-            assert comm.allreduce(x, op).get().tobytes() == expected.tobytes()
+            assert in_place(comm.allreduce, x, op).get().tobytes() == expected.tobytes()
             if order == "C":
                 assert (
                     comm.reduce_scatter(y, op).get().tobytes()
@@ -108,13 +109,15 @@ def test_other_collectives_move_the_bytes_unchanged(size, way):
             whole = np.arange(size * size * columns).reshape(size, size, columns).astype(dtype)
             own_chunk = np.zeros_like(whole[0])
             own_chunk[comm.rank] = whole[0, comm.rank]
-            assert comm.allgather(way(comm, own_chunk)).get().tobytes() == whole[0].tobytes()
+            assert (
+                in_place(comm.allgather, way(comm, own_chunk)).get().tobytes() == whole[0].tobytes()
+            )
             assert (
                 comm.broadcast(way(comm, whole[comm.rank]), size - 1).get().tobytes()
                 == whole[-1].tobytes()
             )
             assert (
-                comm.alltoall(way(comm, whole[comm.rank])).get().tobytes()
+                in_place(comm.alltoall, way(comm, whole[comm.rank])).get().tobytes()
                 == whole[:, comm.rank].tobytes()
             )
 
@@ -133,10 +136,10 @@ def test_slices_of_symmetric_arrays_and_arrays_at_different_places():
         assert (whole.get() == expected).all()
         x = [whole[7:12], whole[500:505], xp.zeros(5, np.float32)][comm.rank]
         x[...] = comm.rank + 1
-        assert comm.allreduce(x).get().tolist() == [6.0] * 5
+        assert in_place(comm.allreduce, x).get().tolist() == [6.0] * 5
         y = [whole[7:12], whole[500:505], whole[800:805]][comm.rank]
         y[...] = comm.rank + 1
-        assert comm.allreduce(y, "max").get().tolist() == [3.0] * 5
+        assert in_place(comm.allreduce, y, "max").get().tolist() == [3.0] * 5
         return float(comm.adopt(xp.ones(3))[1])
 
     assert threads.run(3, program) == [1.0] * 3
@@ -157,12 +160,12 @@ def test_between_nodes(size, per_node, monkeypatch):
     def program(comm):
         out = {}
         for name, n, op in calls:
-            out[name, n, op] = comm.allreduce(
-                xp.asarray(shares(size, n, name)[comm.rank]), op
+            out[name, n, op] = in_place(
+                comm.allreduce, xp.asarray(shares(size, n, name)[comm.rank]), op
             ).get()
             x = xp.asarray(shares(size, n, name)[comm.rank])
             assert (
-                comm.allgather(comm.reduce_scatter(x, op) is None or x).get().tobytes()
+                in_place(comm.allgather, comm.reduce_scatter(x, op) is None or x).get().tobytes()
                 == comm.broadcast(x).get().tobytes()
             )
         return out
@@ -216,7 +219,7 @@ def test_nccl_is_an_algorithm_like_any_other(monkeypatch):
         xp.cuda.Device(comm.rank % xp.cuda.machine.device_count()).use()
         for n, op in ((1, "sum"), (1001, "mean"), (1001, "max"), (1001, "min")):
             values = shares(comm.size, n, name)
-            x = comm.allreduce(xp.asarray(values[comm.rank]), op, algorithm="nccl")
+            x = in_place(comm.allreduce, xp.asarray(values[comm.rank]), op, algorithm="nccl")
             if name == "bf16" and op in ("sum", "mean"):  # each partial sum is rounded
                 wide = np.float64(values) / (comm.size if op == "mean" else 1)
                 assert (abs(np.float64(x.get()) - wide.sum(0)) <= abs(wide).sum(0) / 64).all()
@@ -231,7 +234,7 @@ def test_nccl_is_an_algorithm_like_any_other(monkeypatch):
     for name in DTYPES:
         threads.run(3, program, name)
     with pytest.raises(ValueError, match='algorithm="nccl" is for arrays on GPUs'):
-        threads.run(1, lambda comm: comm.allreduce(np.ones(3), algorithm="nccl"))
+        threads.run(1, lambda comm: in_place(comm.allreduce, np.ones(3), algorithm="nccl"))
 
 
 def test_calls_that_differ_in_more_are_refused_by_name():
@@ -288,7 +291,7 @@ def test_an_unaligned_array_is_reduced_on_a_gpu_without_free_memory(monkeypatch,
         room = comm.symmetric_empty(3 << 20, np.uint8, xp)
         x = xp.ndarray(2, np.float32, room.data + 1)
         x.set(np.float32([1, comm.rank]))
-        return comm.allreduce(x).get().tolist()
+        return in_place(comm.allreduce, x).get().tolist()
 
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", per_node)
     monkeypatch.setattr(memory, "allocate", only_a_page)

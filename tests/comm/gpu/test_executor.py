@@ -15,6 +15,7 @@ from hpcai.common.xp import bfloat16
 from hpcai.errors import RankFailed, RankMismatch
 from hpcai.ops import native
 from tests.support import device
+from tests.support.collectives import in_place
 from tests.support.comm.executor import (
     KINDS,
     assert_as_on_cpu,
@@ -165,7 +166,7 @@ def test_two_streams_take_turns_with_the_same_scratch_and_segments(per_node, way
         carrier.start(comm.allgather, arrays[0])
         carrier.wait()
         for x, own in zip(arrays, values, strict=True):
-            assert x.get().tobytes() == comm.allreduce(own).tobytes()
+            assert x.get().tobytes() == in_place(comm.allreduce, own).tobytes()
 
     run_on_gpus(4, program)
 
@@ -263,7 +264,7 @@ def test_a_rank_that_fails_within_a_schedule_releases_the_others(monkeypatch):
     released = []
 
     def program(comm):
-        x = comm.allreduce(xp.asarray(np.ones(9, np.float32)))
+        x = in_place(comm.allreduce, xp.asarray(np.ones(9, np.float32)))
         if comm.rank == 2:
             comm.dispatch.device.executor._staging.take = None
         try:
@@ -289,6 +290,6 @@ def test_a_chunk_that_would_lose_changes_is_refused(size):
         ):
             comm.reduce_scatter(x)
         comm.reduce_scatter(x.T)[...] = 7
-        return comm.allgather(x.T).get().tolist()
+        return in_place(comm.allgather, x.T).get().tolist()
 
     assert run_on_gpus(size, program) == [[[7, 7]] * 3] * size

@@ -25,6 +25,7 @@ from hpcai.errors import UsageError
 from hpcai.ops.gpu import libraries
 from tests.standin.simulated import capture
 from tests.support import device
+from tests.support.collectives import in_place
 from tests.support.comm.gpu_ranks import all_are_right, needs_kernels
 
 pytestmark = [device.only_standin, pytest.mark.slow]
@@ -172,7 +173,7 @@ def test_the_events_of_a_dropped_communicator_last_until_all_ranks_have_dropped_
 
     def program(comm):
         part = comm.split(0)
-        part.allreduce(xp.asarray(np.ones(4, np.float32))).get()
+        in_place(part.allreduce, xp.asarray(np.ones(4, np.float32))).get()
         finished = weakref.ref(part.dispatch.device.peers.finished.own)
         for turn in range(2):
             comm.barrier()
@@ -208,7 +209,7 @@ def test_where_ranks_outlive_each_other_no_gpu_waits_for_another(xp, monkeypatch
     monkeypatch.setenv(ulfm.ENABLED, "1")
 
     def program(comm):
-        total = comm.allreduce(xp.asarray(np.ones(2, np.float32))).get().tolist()
+        total = in_place(comm.allreduce, xp.asarray(np.ones(2, np.float32))).get().tolist()
         return total, comm.dispatch.device.peers, comm.gpu_messages.way_to(1 - comm.rank)
 
     assert threads.run(2, program) == [([2, 2], None, messages.PIECES)] * 2

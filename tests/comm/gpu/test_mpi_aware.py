@@ -14,6 +14,7 @@ import hpcai
 from hpcai.comm.gpu import mpi_aware
 from hpcai.comm.transport.mpi import abi
 from tests.support import device
+from tests.support.collectives import in_place
 from tests.support.comm.gpu_ranks import needs_kernels
 from tests.support.command import needs_mpirun, run
 
@@ -67,7 +68,7 @@ def print_routes(saying_no=(), has_passed_trial=False):
     x = xp.asarray(np.full(5000, comm.rank + 1, np.float32))
     comm.allreduce(x)  # a proof copies to the host, so the first call does not count
     calls = {
-        "allreduce": lambda: comm.allreduce(x),
+        "allreduce": lambda: in_place(comm.allreduce, x),
         "message": lambda: comm.recv(x, 0) if comm.rank else comm.send(x, 1),
     }
     routes = {}

@@ -19,6 +19,7 @@ from hpcai.reduce.reducers.wire import flat_call
 from tests.standin.simulated import nccl as simulated_nccl
 from tests.standin.simulated import wheel
 from tests.support import device
+from tests.support.collectives import in_place
 from tests.support.comm.executor import called, run_on_gpus, values_of
 from tests.support.command import needs_mpirun, run
 from tests.support.logs import lines_of_log
@@ -35,7 +36,7 @@ def assert_by_nccl(calls):
 def test_the_log_names_nccl():
     xp = device.library("cupy")
     with lines_of_log() as lines:
-        run_on_gpus(2, lambda comm: comm.allreduce(xp.zeros(1), algorithm="nccl").size)
+        run_on_gpus(2, lambda comm: in_place(comm.allreduce, xp.zeros(1), algorithm="nccl").size)
     assert sum("CUDA IPC on a node" in line for line in lines) == 1
     assert sum("8 B float64: algorithm nccl" in line for line in lines) == 1
 
@@ -243,7 +244,7 @@ def hang_on_rank_2(by_messages):
     comm = hpcai.init()
     xp.cuda.Device(comm.rank).use()
     gradient = xp.zeros(1000, "f4")
-    comm.allreduce(gradient).get()
+    in_place(comm.allreduce, gradient).get()
     comm.barrier()
     comm.set_timeout(3)
     if comm.rank == 2:
@@ -282,9 +283,9 @@ def lose_a_link():
     xp = device.library("cupy")
     comm = hpcai.init()
     xp.cuda.Device(comm.rank).use()
-    comm.allreduce(xp.empty(4), algorithm="nccl").get()
+    in_place(comm.allreduce, xp.empty(4), algorithm="nccl").get()
     os.environ["STANDIN_FAULTS"] = "nccl_link"
-    comm.allreduce(xp.empty(4), algorithm="nccl").get()
+    in_place(comm.allreduce, xp.empty(4), algorithm="nccl").get()
 
 
 @needs_mpirun

@@ -22,6 +22,7 @@ from hpcai.train.builders.device import library
 from hpcai.train.options.options import Options
 from hpcai.train.settings import TrainingSettings
 from tests.support import device
+from tests.support.collectives import in_place
 from tests.support.comm.executor import let_threads_take_gpus
 from tests.support.nodes import on_nodes
 
@@ -30,7 +31,7 @@ pytestmark = [pytest.mark.slow, device.only_standin, pytest.mark.filterwarnings(
 
 def in_background(comm, x, y):
     background = Background()
-    background.start(lambda: comm.allreduce(x))
+    background.start(lambda: in_place(comm.allreduce, x))
     background.wait()
 
 
@@ -74,17 +75,17 @@ CALLS = {
     "logged": lambda comm, x, y: exchange._as_float("loss", x[0, 0]),
     "snapshot": lambda comm, x, y: arrays.copy_array(x, None),
     "object": lambda comm, x, y: device.off(comm.broadcast_object([x])),
-    "allreduce": lambda comm, x, y: comm.allreduce(x),
-    "strided": lambda comm, x, y: comm.allreduce(x[:, ::2]),
+    "allreduce": lambda comm, x, y: in_place(comm.allreduce, x),
+    "strided": lambda comm, x, y: in_place(comm.allreduce, x[:, ::2]),
     "out": lambda comm, x, y: comm.allreduce(x, out=y),
     "out on the host": lambda comm, x, y: comm.allreduce(x, out=np.empty(x.shape, x.dtype)),
-    "bytes": lambda comm, x, y: comm.allreduce(x.view("u1"), "min"),
-    "bits": lambda comm, x, y: comm.allreduce(x.view("i4"), "band"),
-    "ring": lambda comm, x, y: comm.allreduce(x, algorithm="ring"),
-    "adopt": lambda comm, x, y: comm.allreduce(comm.adopt(x)),
+    "bytes": lambda comm, x, y: in_place(comm.allreduce, x.view("u1"), "min"),
+    "bits": lambda comm, x, y: in_place(comm.allreduce, x.view("i4"), "band"),
+    "ring": lambda comm, x, y: in_place(comm.allreduce, x, algorithm="ring"),
+    "adopt": lambda comm, x, y: in_place(comm.allreduce, comm.adopt(x)),
     "iallreduce": lambda comm, x, y: comm.iallreduce(x).wait(),
     "background": in_background,
-    "halves": lambda comm, x, y: (comm.reduce_scatter(x), comm.allgather(x))[1],
+    "halves": lambda comm, x, y: (comm.reduce_scatter(x), in_place(comm.allgather, x))[1],
     "reduce_scatter out": lambda comm, x, y: comm.reduce_scatter(x, out=y[0]),
     "allgather out": lambda comm, x, y: comm.allgather(x[0, ::2], y[:, ::2]),
     "broadcast": lambda comm, x, y: comm.broadcast(x, 1),

@@ -17,6 +17,7 @@ from hpcai.common.xp import bfloat16
 from hpcai.errors import RankMismatch, UsageError
 from hpcai.ops import native
 from tests.support import device
+from tests.support.collectives import in_place
 from tests.support.comm.executor import KINDS, let_threads_take_gpus, run_on_gpus
 
 pytestmark = [pytest.mark.slow, device.only_standin]
@@ -94,7 +95,7 @@ def test_an_out_that_overlaps_its_input_gets_the_right_values(xp):
     "call, error",
     [
         (lambda comm, x, xp: comm.broadcast(x, 1.0), "root 1.0 is not one of"),
-        (lambda comm, x, xp: comm.allreduce(x, ["sum"]), "unknown op"),
+        (lambda comm, x, xp: in_place(comm.allreduce, x, ["sum"]), "unknown op"),
         (lambda comm, x, xp: comm.allreduce(x, out=xp.empty(5, "f4")), "expected out= to be"),
         (lambda comm, x, xp: comm.allreduce(x, out=xp.empty(4, "i4")), "expected out= to be"),
         (lambda comm, x, xp: comm.allreduce(x[:3], out=xp.empty(4, "f4")), "expected out= to be"),
@@ -109,7 +110,7 @@ def test_an_invalid_call_is_refused_although_a_valid_one_is_prepared(xp, call, e
             getattr(comm, kind)(x, *{"broadcast": (1,)}.get(kind, ()))
         with pytest.raises((ValueError, TypeError), match=error):
             call(comm, x, xp)
-        assert comm.allreduce(xp.ones(4, "f4")).tolist() == [2] * 4
+        assert in_place(comm.allreduce, xp.ones(4, "f4")).tolist() == [2] * 4
 
     run_on_gpus(2, program)
 
@@ -123,7 +124,9 @@ def test_prepared_calls_that_differ_are_reported_and_host_arrays_may_join(
             comm.allreduce(xp.ones(n, "f4"))
         with pytest.raises(RankMismatch, match=r"float32\[3\] on a GPU.*float32\[4\] on a GPU"):
             comm.allreduce(xp.ones(3 + comm.rank, "f4"))
-        return comm.allreduce((xp if comm.rank else np).ones(3, "f4")).tolist(), comm.calls
+        return in_place(
+            comm.allreduce, (xp if comm.rank else np).ones(3, "f4")
+        ).tolist(), comm.calls
 
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", per_node)
     first, second = run_on_gpus(2, program)
@@ -135,7 +138,7 @@ def test_a_rank_that_has_dropped_its_lists_prepares_them_alone(xp, route):
     def program(comm):
         for step in range(5):
             for n in (120, 1200):
-                assert (comm.allreduce(xp.ones(n, "f4")).get() == 4).all()
+                assert (in_place(comm.allreduce, xp.ones(n, "f4")).get() == 4).all()
             if comm.rank == step:
                 comm.dispatch.device.executor.forget()
 
@@ -144,7 +147,7 @@ def test_a_rank_that_has_dropped_its_lists_prepares_them_alone(xp, route):
 
 def test_a_prepared_call_keeps_no_array(xp):
     def program(comm):
-        x = comm.allreduce(comm.symmetric_empty(4, "f4", xp))
+        x = in_place(comm.allreduce, comm.symmetric_empty(4, "f4", xp))
         kept = weakref.ref(x)
         del x
         return kept() is None and len(comm.dispatch.device.peers.pool.dropped)
@@ -176,7 +179,7 @@ def test_dropped_communicators_unpin_their_memory(xp, monkeypatch):
     def program(comm):
         registered = []
         for _ in range(4):
-            comm.split(0).allreduce(xp.ones(4, "f4")).get()
+            in_place(comm.split(0).allreduce, xp.ones(4, "f4")).get()
             for rank in range(2):  # a collection does nothing while another thread's runs
                 comm.barrier()
                 if comm.rank == rank:
@@ -203,7 +206,7 @@ def test_nccl_orders_nan_and_signed_zeros(xp, dtype, op):
 
     def program(comm):
         x = xp.asarray(np.array(by_rank[comm.rank], dtype))
-        return comm.allreduce(x, op, algorithm="nccl").get().tobytes()
+        return in_place(comm.allreduce, x, op, algorithm="nccl").get().tobytes()
 
     assert run_on_gpus(2, program) == [np.array(expected, dtype).tobytes()] * 2
 
@@ -221,12 +224,12 @@ def test_calls_have_nvtx_ranges_only_under_nsight(xp, monkeypatch, is_profiled):
 def test_without_the_kernels_the_error_names_the_rebuild(xp, monkeypatch):
     monkeypatch.setattr(native, "_native", None)
     with pytest.raises(UsageError, match="expected hpcai's native kernels.*reinstall"):
-        threads.run(2, lambda comm: comm.allreduce(xp.ones(2)))
+        threads.run(2, lambda comm: in_place(comm.allreduce, xp.ones(2)))
 
 
 def test_a_failed_launch_is_cudas_error_and_closes_the_communicator(xp, monkeypatch):
     def program(comm):
-        x = comm.allreduce(xp.ones(2))
+        x = in_place(comm.allreduce, xp.ones(2))
         comm.barrier()
         error = xp.cuda.runtime.CUDARuntimeError(700)
         monkeypatch.setattr(

@@ -88,7 +88,7 @@ class Host:
     def reduce(self, comm):
         x, algorithm, check = self.drawn_sum(comm)
         if comm:
-            check(hpcai.init(comm).allreduce(x, self.MPI.SUM, algorithm=algorithm))
+            check(hpcai.init(comm).allreduce(x, self.MPI.SUM, out=x, algorithm=algorithm))
 
     def beside(self, comm):
         """The host makes a collective while hpcai's runs in the background."""

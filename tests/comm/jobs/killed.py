@@ -34,11 +34,12 @@ STILL_S = 0.05
 
 
 def allreduce(comm, x):
-    return comm.allreduce(x), comm.size * (comm.size + 1) // 2
+    return comm.allreduce(x, out=x), comm.size * (comm.size + 1) // 2
 
 
 def alltoall(comm, x):
-    return comm.alltoall(x.reshape(comm.size, -1)).sum(0), comm.size * (comm.size + 1) // 2
+    rows = x.reshape(comm.size, -1)
+    return comm.alltoall(rows, out=rows).sum(0), comm.size * (comm.size + 1) // 2
 
 
 def broadcast(comm, x):
@@ -46,7 +47,7 @@ def broadcast(comm, x):
 
 
 def allgather(comm, x):
-    return comm.allgather(x)[comm.chunk(x.size, comm.size - 1)], comm.size
+    return comm.allgather(x, out=x)[comm.chunk(x.size, comm.size - 1)], comm.size
 
 
 CALLS = [allreduce, alltoall, broadcast, allgather]

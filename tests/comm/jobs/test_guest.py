@@ -15,6 +15,7 @@ from hpcai.comm.jobs import guest, job
 from hpcai.comm.watchdog import watch
 from hpcai.errors import RankMismatch, UsageError
 from tests.comm.jobs import interleavings
+from tests.support.collectives import in_place
 
 
 @pytest.fixture
@@ -37,7 +38,7 @@ def test_only_the_ranks_of_the_communicator_take_part(MPI, half):
         comm = hpcai.init(half)
         assert (comm.rank, comm.size) == (half.rank, half.size)
         assert comm.mpi is half
-        assert comm.allreduce(np.array([MPI.COMM_WORLD.rank]))[0] == sum(
+        assert in_place(comm.allreduce, np.array([MPI.COMM_WORLD.rank]))[0] == sum(
             range(0, MPI.COMM_WORLD.size, 2)
         )
 
@@ -65,7 +66,11 @@ def test_a_duplicate_of_the_host_gets_a_communicator_of_its_own(half):
     second = hpcai.init(duplicate)
     duplicate.Free()
     assert second is not first
-    assert second.allreduce(np.ones(1))[0] == first.allreduce(np.ones(1))[0] == half.size
+    assert (
+        in_place(second.allreduce, np.ones(1))[0]
+        == in_place(first.allreduce, np.ones(1))[0]
+        == half.size
+    )
 
 
 @pytest.mark.mpi
@@ -99,7 +104,7 @@ def test_an_intercommunicator_is_refused_and_its_merge_is_taken(MPI, half):
     with pytest.raises(UsageError, match=r"pass comm\.Merge"):
         hpcai.init(inter)
     merged = inter.Merge()
-    assert hpcai.init(merged).allreduce(np.ones(1))[0] == world.size
+    assert in_place(hpcai.init(merged).allreduce, np.ones(1))[0] == world.size
     merged.Free()
     inter.Free()
 
@@ -112,7 +117,7 @@ def test_messages_on_comm_mpi_never_meet_hpcais(MPI):
     mpi = reverse.mpi
     assert (mpi.rank, mpi.size, reverse.mpi) == (reverse.rank, reverse.size, mpi)
     request = mpi.Irecv(got := np.zeros(100), MPI.ANY_SOURCE, MPI.ANY_TAG)
-    assert reverse.allreduce(np.ones(10), algorithm="ring")[0] == comm.size
+    assert in_place(reverse.allreduce, np.ones(10), algorithm="ring")[0] == comm.size
     mpi.Send(np.full(100, 5.0), mpi.rank)
     request.Wait()
     assert (got == 5).all()

@@ -17,7 +17,7 @@ for i in range(2100):  # MPICH has 2,048 at a time
 for i in range(30):
     outer = comm.split(0)
     group = outer.group([1, 0]) if i % 2 else outer.split(0)
-    assert group.allreduce(np.ones(3))[0] == 2
+    assert group.allreduce(np.ones(3), out='new')[0] == 2
 """,
     "MPI is left for us to start": """
 import mpi4py

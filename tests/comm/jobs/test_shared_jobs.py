@@ -44,7 +44,7 @@ LEARNER = """
 import hpcai
 comm = hpcai.init(program="learner")
 from mpi4py import MPI
-total = comm.allreduce(np.ones(1000))
+total = comm.allreduce(np.ones(1000), out='new')
 say("learner", comm.rank, comm.mpi.size, total[0], hpcai.init() is comm, [(name, [*ranks]) for name, ranks in hpcai.programs()])
 for program in hpcai.programs():
     for rank in program.ranks if comm.rank == 0 and program.name != "learner" else ():
@@ -103,7 +103,7 @@ def test_ranks_on_other_nodes_than_the_launcher_learn_the_programs_from_other_ra
         os.environ["MPI_LOCALNRANKS"] = "1"
         if os.environ["PMI_RANK"] != "{seeing}": programs._launcher_commands = lambda size: []
         import hpcai
-        say(hpcai.init(program="same").allreduce(np.ones(1))[0], [len(program.ranks) for program in hpcai.programs()])
+        say(hpcai.init(program="same").allreduce(np.ones(1), out='new')[0], [len(program.ranks) for program in hpcai.programs()])
     """
     code, out, err = job(
         learner=(2, hidden), solver=(1, "from mpi4py import MPI" if seeing else hidden)
@@ -117,7 +117,7 @@ def test_ranks_of_one_program_that_give_different_names_are_different_programs(j
         import hpcai
         from mpi4py import MPI
         comm = hpcai.init(program="ab"[MPI.COMM_WORLD.rank % 2])
-        say(comm.allreduce(np.ones(1))[0], [(name, [*ranks]) for name, ranks in hpcai.programs()])
+        say(comm.allreduce(np.ones(1), out='new')[0], [(name, [*ranks]) for name, ranks in hpcai.programs()])
         try: hpcai.init(program="c")
         except hpcai.UsageError as error: assert "a process has one program" in str(error)
         else: sys.exit(3)
@@ -135,7 +135,7 @@ def test_a_pending_receive_of_the_program_takes_no_message_of_the_start(job):
         from mpi4py import MPI
         import hpcai
         request = MPI.COMM_WORLD.Irecv(np.zeros(1000), MPI.ANY_SOURCE, MPI.ANY_TAG)
-        say(hpcai.init(program="learner").allreduce(np.ones(1))[0], request.Test())
+        say(hpcai.init(program="learner").allreduce(np.ones(1), out='new')[0], request.Test())
         request.Cancel(); request.Wait()
     """
     assert job(solver=(1, "from mpi4py import MPI"), learner=(2, source))[:2] == (
@@ -238,7 +238,7 @@ def test_under_ulfm_the_program_that_stays_is_told_and_goes_on(job, victim):
         f"import hpcai\nfrom mpi4py import MPI\ncomm = hpcai.init(program='learner')\n{meeting}"
     )
     # Open MPI's MPI_Finalize may hang after a failure.
-    learner += "say('sum', comm.allreduce(np.ones(1))[0]); comm.barrier(); os._exit(0)"
+    learner += "say('sum', comm.allreduce(np.ones(1), out='new')[0]); comm.barrier(); os._exit(0)"
     options = ["--with-ft", "ulfm", "--mca", "coll", "^han", "--mca", "btl", "^sm"]
     _, out, err = job(
         options,

@@ -43,7 +43,7 @@ for algorithm in ("auto", "ring", "halving_doubling", "hierarchical"):
             carrier.wait()
             assert (x == ((np.arange(n) % 61) * (comm.size * (comm.size + 1) // 2)).astype(name)).all(), (algorithm, name, n)
 x = (np.arange(1 << 22) % 61 * (comm.rank + 1)).astype(np.float32)  # long enough to be sent without a copy
-assert (comm.allreduce(x) == np.arange(1 << 22) % 61 * (comm.size * (comm.size + 1) // 2)).all()
+assert (comm.allreduce(x, out=x) == np.arange(1 << 22) % 61 * (comm.size * (comm.size + 1) // 2)).all()
 assert (comm.runner.links.connections is not None) == (links.MIN_SPEEDUP == 0)
 sys.stdout.write(f"fine {comm.rank}\\n")
 """

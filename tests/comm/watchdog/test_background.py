@@ -11,6 +11,7 @@ from hpcai.comm import threads
 from hpcai.comm.watchdog import background
 from hpcai.comm.watchdog.background import Background, Deferred
 from hpcai.errors import UsageError
+from tests.support.collectives import in_place
 
 
 @pytest.mark.parametrize("carrier", [Background, Deferred])
@@ -120,7 +121,7 @@ def test_after_an_error_of_one_rank_nothing_hangs_and_calls_are_refused_with_tha
             time.sleep(0.001)
         runner.start(calls.append, "later")
         runner.wait()
-        return comm.allreduce(np.ones(1))[0]
+        return in_place(comm.allreduce, np.ones(1))[0]
 
     assert threads.run(2, program) == [2.0] * 2
     assert calls == ["later"] * 2

@@ -17,6 +17,7 @@ from hpcai.comm.watchdog import background, guard
 from hpcai.comm.watchdog.background import Background
 from hpcai.errors import RankMismatch, StallError, UsageError
 from tests.support.clock import Clock
+from tests.support.collectives import in_place
 
 
 def test_the_next_thread_takes_the_place_of_one_that_has_ended():
@@ -29,7 +30,7 @@ def test_the_next_thread_takes_the_place_of_one_that_has_ended():
 
     def use(rank):
         comms[rank].guard.check("allreduce")  # which a reused thread identifier would skip
-        results[rank] = comms[rank].allreduce(np.ones(3))[0]
+        results[rank] = in_place(comms[rank].allreduce, np.ones(3))[0]
 
     started = [threading.Thread(target=use, args=(rank,)) for rank in range(2)]
     for thread in started:
@@ -51,7 +52,7 @@ def test_within_a_call_no_other_begins_and_the_fast_path_is_shut():
             with pytest.raises(UsageError, match="while barrier is under way"):
                 call()
         comm.guard.leave()
-        return comm.allreduce(np.ones(3))[0]
+        return in_place(comm.allreduce, np.ones(3))[0]
 
     assert threads.run(2, program) == [2, 2]
 
@@ -104,7 +105,7 @@ def test_after_an_error_on_which_ranks_agree_calls_go_on():
                 comm.allreduce(wrong)
             with pytest.raises(ValueError, match="color"):
                 comm.split(-1)
-        return comm.allreduce(np.ones(1))[0]
+        return in_place(comm.allreduce, np.ones(1))[0]
 
     assert threads.run(2, program) == [2, 2]
 
@@ -141,7 +142,7 @@ def test_calls_of_several_ranks_threads_are_carried_at_the_same_time():
         with pytest.raises(UsageError, match="while a Background runs calls of this thread"):
             comm.allreduce(x)
         carrier.wait()
-        return x[0], comm.allreduce(np.ones(1))[0]
+        return x[0], in_place(comm.allreduce, np.ones(1))[0]
 
     assert threads.run(3, program) == [(3, 3)] * 3
     assert not background.outstanding

@@ -10,6 +10,7 @@ from hpcai.comm.gpu import mpi_aware
 from hpcai.comm.gpu.memory import DeviceBytes
 from hpcai.comm.transport.threads import ThreadTransport
 from tests.support import device
+from tests.support.collectives import in_place
 
 KINDS = ("allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")
 
@@ -66,7 +67,7 @@ def values_of(comm, n, dtype):
 
 def called(comm, kind, x, op="mean", algorithm="auto"):
     if kind == "alltoall":
-        return comm.alltoall(x[: x.size - x.size % comm.size].reshape(comm.size, -1))
+        return in_place(comm.alltoall, x[: x.size - x.size % comm.size].reshape(comm.size, -1))
     arguments = {"allgather": (), "broadcast": (comm.size - 2,)}.get(kind, (op,))
     return getattr(comm, kind)(x, *arguments, algorithm=algorithm)
 

@@ -5,6 +5,7 @@ import pytest
 
 from hpcai.ops import native
 from tests.support import device
+from tests.support.collectives import in_place
 from tests.support.laws import OPS, shares
 
 needs_kernels = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
@@ -21,16 +22,17 @@ def all_are_right(comm):
             y = comm.adopt(xp.asarray(values))
             comm.allreduce(expected, op)
             for reduced in (
-                comm.allreduce(x, op),
-                comm.allreduce(y, op),
-                comm.allreduce(y[:], "max"),
+                in_place(comm.allreduce, x, op),
+                in_place(comm.allreduce, y, op),
+                in_place(comm.allreduce, y[:], "max"),
             ):
                 assert reduced.get().tobytes() == expected.tobytes(), (name, n, op)
         whole = np.arange(comm.size * n).reshape(comm.size, n).astype(np.float32)
         for make in (xp.asarray, lambda x: comm.adopt(xp.asarray(x))):
             assert (
-                comm.allgather(
-                    make(np.where(np.arange(comm.size)[:, None] == comm.rank, whole, 0))
+                in_place(
+                    comm.allgather,
+                    make(np.where(np.arange(comm.size)[:, None] == comm.rank, whole, 0)),
                 ).get()
                 == whole
             ).all()
@@ -38,6 +40,6 @@ def all_are_right(comm):
                 comm.broadcast(make(whole + comm.rank), comm.size - 1).get()
                 == whole + comm.size - 1
             ).all()
-            came = comm.alltoall(make(whole + 1000 * comm.rank)).get()
+            came = in_place(comm.alltoall, make(whole + 1000 * comm.rank)).get()
             assert (came == whole[comm.rank] + 1000 * np.arange(comm.size)[:, None]).all()
     return comm.dispatch.device.peers is not None

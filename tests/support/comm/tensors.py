@@ -1,5 +1,7 @@
 """What comm/calls/test_tensors.py shares with other tests."""
 
+from tests.support.collectives import in_place
+
 
 def exchange(comm, send, x, out):
     sending = send(x, 1 - comm.rank)
@@ -9,12 +11,12 @@ def exchange(comm, send, x, out):
 
 
 IN_PLACE = {
-    "allreduce": lambda comm, x, **out: comm.allreduce(x, "prod", **out),
-    "allreduce by a ring": lambda comm, x: comm.allreduce(x, "prod", algorithm="ring"),
+    "allreduce": lambda comm, x, **out: in_place(comm.allreduce, x, "prod", **out),
+    "allreduce by a ring": lambda comm, x: in_place(comm.allreduce, x, "prod", algorithm="ring"),
     "iallreduce": lambda comm, x: comm.iallreduce(x, "prod").wait(),
     "broadcast": lambda comm, x, **out: comm.broadcast(x, 1, **out),
-    "allgather": lambda comm, x: comm.allgather(x),
-    "alltoall": lambda comm, x, **out: comm.alltoall(x, **out),
+    "allgather": lambda comm, x: in_place(comm.allgather, x),
+    "alltoall": lambda comm, x, **out: in_place(comm.alltoall, x, **out),
     "send": lambda comm, x: exchange(comm, comm.send, x, x),
 }
 
@@ -24,6 +26,11 @@ READING = {
     "scatter": lambda comm, x: [comm.scatter(x, root) for root in (0, 1)][1 - comm.rank],
     "allgatherv": lambda comm, x: comm.allgatherv(x),
     "alltoallv": lambda comm, x, **out: comm.alltoallv(x, [1, 1], **out),
+    "new allreduce": lambda comm, x: comm.allreduce(x, "prod", out="new"),
+    "new allgather": lambda comm, x: comm.allgather(x, out="new"),
+    "new alltoall": lambda comm, x: comm.alltoall(x, out="new"),
+    "new broadcast": lambda comm, x: comm.broadcast(x, 1, out="new"),
+    "new reduce_scatter": lambda comm, x: comm.reduce_scatter(x, "prod", out="new"),
     "adopt": lambda comm, x: comm.adopt(x),
 }
 

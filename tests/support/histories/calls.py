@@ -80,7 +80,7 @@ class Track:
         """Drop a symmetric array that is still in use, and write the next one on another stream."""
         old = self.comm.symmetric_empty(self.arrays[0].size, np.float32, self.xp)
         old[...] = self.any_array()
-        self.look_at(self.comm.allreduce(old))
+        self.look_at(self.comm.allreduce(old, out=old))
         del old
         with self.new_stream() as stream:
             new = self.comm.symmetric_empty(self.draw.choice([1, 1 << 20]), np.float32, self.xp)
@@ -91,7 +91,8 @@ class Track:
     def dropped_communicator(self) -> None:
         """Drop it while its call is pending. The next one frees its memory."""
         for _ in range(2):
-            self.look_at(self.comm.split(0).allreduce(self.any_array()))
+            x = self.any_array()
+            self.look_at(self.comm.split(0).allreduce(x, out=x))
             gc.collect()
 
     def draw_collective(self) -> Any:

@@ -13,6 +13,7 @@ from hpcai.data.dataset import Dataset
 from hpcai.nn import metrics
 from hpcai.train import loop
 from hpcai.train.reporting import curve
+from tests.support.collectives import in_place
 from tests.train import mine
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -37,7 +38,9 @@ def counted(ranks, y, target, classes):
         accumulator = metrics.MetricAccumulator(model, classes)
         for part in np.array_split(np.arange(len(y)), 3 * comm.size)[comm.rank :: comm.size]:
             accumulator.add(y[part], target[part])
-        return metrics.class_metrics(comm.allreduce(accumulator.counts.copy()), dataset.class_names)
+        return metrics.class_metrics(
+            in_place(comm.allreduce, accumulator.counts.copy()), dataset.class_names
+        )
 
     return threads.run(ranks, program)
 

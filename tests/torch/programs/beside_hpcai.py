@@ -87,7 +87,7 @@ GIVE_THREES = [
 ]
 GIVE_TWO = [
     lambda: comm.allreduce(1),
-    lambda: comm.allreduce(np.ones(1))[0],
+    lambda: comm.allreduce(np.ones(1), out="new")[0],
     lambda: comm.iallreduce(np.ones(1)).wait()[0],
     lambda: comm.on_root(lambda: 2),
     lambda: comm.on_all(lambda: 2, slow=True),

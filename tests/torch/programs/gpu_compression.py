@@ -18,6 +18,7 @@ import hpcai.torch
 from hpcai.common.version import PACKAGE_DIR
 from hpcai.torch.gradients.hooks import Hook
 from tests.support import device, torch_cuda
+from tests.support.collectives import in_place
 
 comm = hpcai.init()
 torch.cuda.set_device(comm.rank)
@@ -108,8 +109,8 @@ def train_gpt(codec, steps=12, width=64, vocabulary=64):
             optimizer.step()
             optimizer.zero_grad()
             torch.cuda.synchronize()
-        losses.append(comm.allreduce(loss.item(), "mean"))
-    return {"losses": losses, "sent": comm.allreduce(backend.sent_bytes - before)}
+        losses.append(in_place(comm.allreduce, loss.item(), "mean"))
+    return {"losses": losses, "sent": in_place(comm.allreduce, backend.sent_bytes - before)}
 
 
 found = cost_of_buckets() if sys.argv[1] == "ddp" else {run: train_gpt(run) for run in sys.argv[2:]}

@@ -18,6 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 from tests.support import torch_cuda
+from tests.support.collectives import in_place
 
 FOLDER = Path(sys.argv[1])
 WORDS = sys.argv[2:]
@@ -127,7 +128,7 @@ def check_own_calls():
     comm.allreduce(x)
     comm.iallreduce(x).wait()
     hpcai.GradientReducer(comm).mean([x])
-    assert comm.allreduce(x.bfloat16()).tolist() == [8] * 4
+    assert in_place(comm.allreduce, x.bfloat16()).tolist() == [8] * 4
     assert comm.iallreduce(torch.ones(2)).wait().tolist() == [2, 2]
 
 

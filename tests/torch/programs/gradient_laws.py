@@ -18,6 +18,7 @@ from hpcai.common import arena
 from hpcai.run.saving import Saver
 from hpcai.train.history import Progress
 from hpcai.train.options import parser
+from tests.support.collectives import in_place
 from tests.support.train import planned
 
 FOLDER = Path(sys.argv[1])
@@ -149,7 +150,7 @@ def check(run, hidden, is_packed):
         rng = np.random.default_rng([comm.rank, step])
         return [scale * rng.standard_normal(shape, np.float32) for shape in shapes]
 
-    exact = sum(comm.allreduce(flat(draw(step)), "mean") for step in range(3))
+    exact = sum(in_place(comm.allreduce, flat(draw(step)), "mean") for step in range(3))
     first = None
     for adapter in [*loops, trainer]:
         name = type(adapter).__name__

@@ -12,6 +12,7 @@ import torch.distributed as dist
 import torch.distributed.nn
 
 import hpcai.torch
+from tests.support.collectives import in_place
 from tests.support.pytorch.complex_weights import TRAINERS
 
 BYTES_RECEIVED = slice(128, 136)  # in Linux's struct tcp_info
@@ -32,7 +33,7 @@ def received():
         ):
             info = own.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256)
             total += int.from_bytes(info[BYTES_RECEIVED], sys.byteorder)
-    return comm.allreduce(total)
+    return in_place(comm.allreduce, total)
 
 
 def traffic(call, *arguments):

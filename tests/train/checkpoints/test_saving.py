@@ -24,6 +24,7 @@ from hpcai.train.history import Progress
 from hpcai.train.loop import fit
 from tests.support.checkpoint.format import SMALL, failing, flipped
 from tests.support.checkpoint.listing import list_checkpoints
+from tests.support.collectives import in_place
 from tests.support.command import wait_for
 from tests.support.train import planned
 from tests.support.train.loop import options, train
@@ -238,7 +239,7 @@ def test_the_votes_of_a_step_say_when_a_checkpoint_is_durable(tmp_path, monkeypa
         saver.save(planned.replica_state(chosen, replica, Progress(5)), 5)
         counted = signals.no_votes()
         while saver.in_flight and not counted[signals.FAILED]:
-            counted = comm.allreduce(replica.votes.copy())
+            counted = in_place(comm.allreduce, replica.votes.copy())
             saver.process_votes(counted)
         calls = comm.calls
         assert bool(saver.finish()) == fails

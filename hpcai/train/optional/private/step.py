@@ -55,7 +55,7 @@ def private_step(
     )
     comm_s = noisy_mean_into(replica, dataset, batch, mechanism)
     comm_started = perf_counter()
-    votes = world.allreduce(np.array(replica.extra_sums(step), np.float64))
+    votes = world.allreduce(np.array(replica.extra_sums(step), np.float64), out="new")
     comm_s += perf_counter() - comm_started
     targets = mechanism.batch * dataset.targets_a_sample
     totals = replica.strategy.finalize(replica.state, Totals(0.0, targets, math.nan, comm_s, votes))

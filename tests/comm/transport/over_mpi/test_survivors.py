@@ -10,6 +10,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.transport.mpi import library, survivors, tagged, ulfm
 from hpcai.comm.transport.mpi.survivors import SurvivorTransport
 from hpcai.comm.transport.mpi.transport import MpiTransport
+from tests.support.collectives import in_place
 from tests.support.comm.calls import FAKE, Comm, Failure, mocked
 
 
@@ -52,9 +53,9 @@ def test_groups_share_a_communicator_and_keep_their_messages_apart(comm, monkeyp
             assert (coming.source, set(came)) == (transport.size - 2 + transport.rank, {5.0})
         group = Communicator(transport)
         for algorithm in ("auto", "ring", "mpi"):
-            assert group.allreduce(np.full(5, comm.rank + 1.0), "mean", algorithm=algorithm)[
-                0
-            ] == pytest.approx(1 + np.mean(members))
+            assert in_place(
+                group.allreduce, np.full(5, comm.rank + 1.0), "mean", algorithm=algorithm
+            )[0] == pytest.approx(1 + np.mean(members))
         group.leave()
     comm.barrier()
 

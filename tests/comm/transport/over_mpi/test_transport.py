@@ -10,6 +10,7 @@ import pytest
 from hpcai.comm.algorithms.schedule import FABRIC
 from hpcai.common.xp import DTYPES
 from hpcai.errors import RankMismatch
+from tests.support.collectives import in_place
 from tests.support.laws import OPS, SIZES, assert_reduced, shares
 
 pytestmark = pytest.mark.mpi
@@ -24,7 +25,7 @@ def same_everywhere(comm, x):
 def test_allreduce_equals_the_plain_reduction(comm, name, algorithm):
     for n, op in itertools.product(SIZES, OPS):
         parts = shares(comm.size, n, name)
-        x = comm.allreduce(parts[comm.rank].copy(), op, algorithm=algorithm)
+        x = in_place(comm.allreduce, parts[comm.rank].copy(), op, algorithm=algorithm)
         assert_reduced(x, parts, op, name)
         assert same_everywhere(comm, x)
 
@@ -32,7 +33,7 @@ def test_allreduce_equals_the_plain_reduction(comm, name, algorithm):
 def test_long_arrays_travel_in_segments(comm):
     n = 3 * FABRIC.segment_bytes // 8 + 12345
     parts = shares(comm.size, n, "f64")
-    assert_reduced(comm.allreduce(parts[comm.rank].copy()), parts, "sum", "f64")
+    assert_reduced(in_place(comm.allreduce, parts[comm.rank].copy()), parts, "sum", "f64")
 
 
 def test_library_calls_are_cut_below_2_to_the_31(comm, monkeypatch):
@@ -42,7 +43,10 @@ def test_library_calls_are_cut_below_2_to_the_31(comm, monkeypatch):
     for name in ("f16", "f64"):
         parts = shares(comm.size, 101, name)
         assert_reduced(
-            comm.allreduce(parts[comm.rank].copy(), "mean", algorithm="mpi"), parts, "mean", name
+            in_place(comm.allreduce, parts[comm.rank].copy(), "mean", algorithm="mpi"),
+            parts,
+            "mean",
+            name,
         )
 
 
@@ -66,7 +70,7 @@ def test_mismatch_is_an_error_on_all_ranks(comm):
             comm.barrier()
         else:
             comm.allreduce(np.ones(3))
-    assert comm.allreduce(np.ones(2))[0] == comm.size
+    assert in_place(comm.allreduce, np.ones(2))[0] == comm.size
 
 
 @pytest.mark.mpi(min_size=3)
@@ -99,7 +103,7 @@ def test_the_time_limit_is_set_for_all_communicators_and_those_to_come(comm):
 def test_split_and_node(comm):
     pair = comm.split(comm.rank // 2)
     assert pair.size in (1, 2)
-    assert pair.allreduce(np.ones(3))[0] == pair.size
+    assert in_place(pair.allreduce, np.ones(3))[0] == pair.size
     assert comm.split_by_node().size == comm.size
 
 

@@ -15,6 +15,7 @@ from hpcai.comm.transport.shared_memory.barriers import BarrierPlan
 from hpcai.common.environment import BARRIERS
 from hpcai.errors import RankMismatch, StallError
 from hpcai.ops import native
+from tests.support.collectives import in_place
 
 pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
 
@@ -38,12 +39,12 @@ def results(comm, symmetric):
     for n in (1, 8, 9, 129, 2048, 2049, 40_001):
         symmetric[:n] = x = rng.standard_normal(n, np.float32)
         arrays += [
-            comm.allreduce(x.copy(), "mean"),
-            comm.allreduce(symmetric[:n]).copy(),
+            in_place(comm.allreduce, x.copy(), "mean"),
+            in_place(comm.allreduce, symmetric[:n]).copy(),
             comm.reduce_scatter(x.copy()),
         ]
-        arrays += [comm.allgather(x.copy()), comm.broadcast(x, comm.size - 1)]
-    arrays.append(comm.alltoall(rng.standard_normal((comm.size, 3), np.float32)))
+        arrays += [in_place(comm.allgather, x.copy()), comm.broadcast(x, comm.size - 1)]
+    arrays.append(in_place(comm.alltoall, rng.standard_normal((comm.size, 3), np.float32)))
     with pytest.raises(RankMismatch):
         comm.allreduce(np.ones(1 + (comm.rank == comm.size - 2)))
     return hash(np.concatenate(arrays, axis=None).tobytes())

@@ -22,6 +22,7 @@ from hpcai.errors import HpcaiError, RankMismatch, UsageError
 from hpcai.ops import native
 from hpcai.reduce import GradientReducer
 from hpcai.reduce.verify import Verified
+from tests.support.collectives import in_place
 from tests.support.command import needs_mpirun, run, wait_for
 
 pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
@@ -73,11 +74,11 @@ def check_random_calls(comm, order, seed, count):
         def check(result, expected):
             assert result.tobytes() == expected.tobytes()
 
-        check(comm.allreduce(x(), str(op)), total)
+        check(in_place(comm.allreduce, x(), str(op)), total)
         check(comm.reduce_scatter(x(), str(op)), total[comm.chunk(n)])
         out = np.empty_like(chunks[rank])
         check(comm.reduce_scatter(x(), str(op), out=out), total[comm.chunk(n)])
-        check(comm.allgather(x()), np.concatenate(chunks))
+        check(in_place(comm.allgather, x()), np.concatenate(chunks))
         check(comm.broadcast(x(), root), arrays[root])
         check(comm.allgatherv(chunks[rank]), np.concatenate(chunks))
         reduced = comm.reduce(x(), str(op), root)
@@ -85,7 +86,7 @@ def check_random_calls(comm, order, seed, count):
             check(reduced, total)
         rows = [array[: n // size * size].reshape(size, -1) for array in arrays]
         mine = x()[: n // size * size].reshape(size, -1)
-        check(comm.alltoall(mine), np.stack([of_rank[rank] for of_rank in rows]))
+        check(in_place(comm.alltoall, mine), np.stack([of_rank[rank] for of_rank in rows]))
 
         has_out = rng.choice([True, rank % 2])
 
@@ -96,7 +97,9 @@ def check_random_calls(comm, order, seed, count):
         check(comm.broadcast(x(), root, out=out_like(total)), arrays[root])
         whole = rows[rank].copy()
         gathered = (
-            comm.allgather(whole[rank], out_like(whole)) if has_out else comm.allgather(whole)
+            comm.allgather(whole[rank], out_like(whole))
+            if has_out
+            else in_place(comm.allgather, whole)
         )
         check(gathered, np.stack([rows[r][r] for r in range(size)]))
         exchanged = comm.alltoall(rows[rank].copy(), out_like(whole))
@@ -148,7 +151,9 @@ def test_sibling_groups_round_alike_on_any_domains(colors, monkeypatch):
         assert len(world.split_by_node().layout.domains) == 2
         group = world.split(int(colors[world.rank]))
         x = np.random.default_rng(group.rank).standard_normal(5000, np.float32)
-        return group.allreduce(x.copy()).tobytes(), group.split_by_node().allreduce(x).tobytes()
+        return in_place(group.allreduce, x.copy()).tobytes(), in_place(
+            group.split_by_node().allreduce, x
+        ).tobytes()
 
     assert len(set(threads.run(10, program))) == 1
 
@@ -158,7 +163,10 @@ def test_a_checked_sum_has_the_bits_of_an_ordinary_one(monkeypatch):
 
     def program(comm):
         x = np.random.default_rng(comm.rank).standard_normal(5000, np.float32)
-        return Verified(comm).allreduce(x.copy()).tobytes() == comm.allreduce(x).tobytes()
+        return (
+            in_place(Verified(comm).allreduce, x.copy()).tobytes()
+            == in_place(comm.allreduce, x).tobytes()
+        )
 
     assert all(threads.run(5, program))
 
@@ -172,7 +180,9 @@ def test_special_values_have_the_bits_of_one_domain(monkeypatch):
                 bits = rng.integers(256, size=n * DTYPES[name].itemsize, dtype=np.uint8)
                 x = bits.view(DTYPES[name])
                 x[:6] = np.roll([np.inf, -np.inf, np.nan, 0.0, -0.0, -0.0], comm.rank)
-                results += [comm.allreduce(x.copy(), op).tobytes() for op in (*FOLDS, "min")]
+                results += [
+                    in_place(comm.allreduce, x.copy(), op).tobytes() for op in (*FOLDS, "min")
+                ]
         return results
 
     in_one_domain = threads.run(5, program)
@@ -189,7 +199,7 @@ def test_a_different_call_in_any_domain_changes_no_array(odd, n, other, monkeypa
         x = np.ones(other if comm.rank == odd else n)
         with pytest.raises(RankMismatch):
             comm.allreduce(x)
-        return x.max(), comm.allreduce(np.ones(5000)).min()
+        return x.max(), in_place(comm.allreduce, np.ones(5000)).min()
 
     assert threads.run(5, program) == [(1, 5)] * 5
 
@@ -200,8 +210,11 @@ def results_on_nodes(comm, codecs=("fp8", "topk:0.1")):
     results = []
     for n in (3, 2100, 16_400, 25_000, 50_000, 150_000):
         x = rng.standard_normal(n, np.float32)
-        results += [comm.allreduce(x.copy()), comm.allreduce(x.astype(DTYPES["bf16"]), "mean")]
-        results += [comm.reduce_scatter(x.copy()), comm.allgather(x.copy())]
+        results += [
+            in_place(comm.allreduce, x.copy()),
+            in_place(comm.allreduce, x.astype(DTYPES["bf16"]), "mean"),
+        ]
+        results += [comm.reduce_scatter(x.copy()), in_place(comm.allgather, x.copy())]
         results += [comm.broadcast(x.copy(), comm.size - 2), comm.allgatherv(x[comm.rank :])]
         results.append(comm.reduce(x, root=n % comm.size))
         for codec in codecs:

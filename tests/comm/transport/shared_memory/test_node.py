@@ -16,6 +16,7 @@ from hpcai.comm import threads
 from hpcai.comm.transport.shared_memory import node, pool
 from hpcai.errors import RankFailed, RankMismatch, StallError
 from hpcai.ops import native
+from tests.support.collectives import in_place
 
 pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
 
@@ -121,7 +122,7 @@ def test_arrays_of_different_places_are_reduced_all_the_same(reach, staged, monk
         y = comm.symmetric_empty(5000, np.float32)
         own_array = [x, y, np.empty(5000, np.float32)][comm.rank]
         own_array[:] = comm.rank + 1
-        return comm.allreduce(own_array).tolist()
+        return in_place(comm.allreduce, own_array).tolist()
 
     assert threads.run(3, program) == [[6.0] * 5000] * 3
 
@@ -137,7 +138,7 @@ def test_two_ranks_gather_segments_both_ways_in_turn_or_not(n, both_ways, monkey
         for start in (3, 5):
             x = np.full(n, 255, np.uint8)
             x[comm.chunk(n)] = (np.arange(n) * start % 251)[comm.chunk(n)]
-            np.testing.assert_array_equal(comm.allgather(x), np.arange(n) * start % 251)
+            np.testing.assert_array_equal(in_place(comm.allgather, x), np.arange(n) * start % 251)
 
     threads.run(2, program)
 
@@ -255,7 +256,7 @@ def test_ranks_that_come_late_are_waited_for():
         for late in range(comm.size):
             if comm.rank == late:
                 time.sleep(0.15)
-            assert comm.allreduce(np.ones(10))[0] == comm.size
+            assert in_place(comm.allreduce, np.ones(10))[0] == comm.size
 
     threads.run(4, program)
 

@@ -21,6 +21,7 @@ from hpcai.errors import HpcaiError, RankFailed, RankMismatch, StallError, Usage
 from hpcai.ops import native
 from tests.comm.transport.shared_memory.histories import KINDS, is_right, values
 from tests.support.clock import Clock
+from tests.support.collectives import in_place
 from tests.support.command import needs_mpirun, run, wait_for
 
 pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
@@ -139,7 +140,7 @@ def test_access_that_is_denied_to_one_rank_is_an_error_on_all(kind, monkeypatch)
             )
         with pytest.raises(HpcaiError, match="denied access .* undefined on all ranks"):
             getattr(comm, kind)(x)
-        return [comm.allreduce(np.ones(10_000)).sum() for _ in range(2)]
+        return [in_place(comm.allreduce, np.ones(10_000)).sum() for _ in range(2)]
 
     assert threads.run(3, program) == [[30_000] * 2] * 3
 
@@ -231,7 +232,7 @@ def test_the_wait_goes_on_after_a_handler_that_returns_whose_own_call_is_refused
         signal_in_wait(group, signal.SIGUSR1, handler)
     else:
         comm.barrier()
-    assert [group.allreduce(np.ones(1))[0] for _ in range(2)] == [comm.size] * 2
+    assert [in_place(group.allreduce, np.ones(1))[0] for _ in range(2)] == [comm.size] * 2
     assert group.calls == 2
 
 

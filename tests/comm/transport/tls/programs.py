@@ -22,6 +22,7 @@ from hpcai.comm.launch.launcher import launch
 from hpcai.comm.transport.mpi import tagged
 from hpcai.comm.transport.mpi.transport import MpiTransport
 from hpcai.errors import RankMismatch, UsageError
+from tests.support.collectives import in_place
 from tests.support.comm.relay import Relay
 
 MARKER = b"the-known-plaintext-of-this-test"
@@ -42,7 +43,7 @@ def calls(comm):
                 np.float16 if n == 1000 else np.float32
             )
             assert (
-                comm.allreduce(x, algorithm=algorithm)
+                in_place(comm.allreduce, x, algorithm=algorithm)
                 == np.arange(n) % 61 * sum(range(comm.size + 1))
             ).all()
         assert (comm.iallreduce(np.full(n, NUMBER), "max").wait() == NUMBER).all()
@@ -51,8 +52,10 @@ def calls(comm):
         x = marked(nbytes)
         assert (comm.broadcast(x * (comm.rank == 0)) == x).all()
         rows = np.stack([x * (rank == comm.rank) for rank in range(comm.size)])
-        assert (comm.allgather(rows) == x).all()
-        assert (comm.alltoall(rows + np.uint8(comm.rank))[left] == x + np.uint8(left)).all()
+        assert (in_place(comm.allgather, rows) == x).all()
+        assert (
+            in_place(comm.alltoall, rows + np.uint8(comm.rank))[left] == x + np.uint8(left)
+        ).all()
         comm.send(x, right)
         assert (comm.recv(np.empty_like(x), left) == x).all()
         # before its message: see docs/limits.md
@@ -81,7 +84,7 @@ def everything():
         comm.group([2, 0, 3, 1]),
     ):
         assert part.allgather_object(comm.rank) == list(part.transport.ranks)
-        assert part.allreduce(np.array([comm.rank]), algorithm="ring")[0] == sum(
+        assert in_place(part.allreduce, np.array([comm.rank]), algorithm="ring")[0] == sum(
             part.transport.ranks
         )
     assert (comm.split(None if comm.rank else 0) is None) == bool(comm.rank)
@@ -98,7 +101,7 @@ def everything():
     from mpi4py import MPI
 
     guest = hpcai.init(MPI.COMM_WORLD.Split(comm.rank % 2))
-    assert guest.allreduce(np.ones(100_000))[-1] == 2
+    assert in_place(guest.allreduce, np.ones(100_000))[-1] == 2
     from hpcai.comm.gpu import mpi_aware
     from hpcai.comm.watchdog import watch
 
@@ -134,7 +137,9 @@ def through_relay(strike, *training):
         sys.exit(main(training))
     comm = hpcai.init(encrypt=True)
     for _ in range(200):
-        assert (comm.allreduce(np.ones(500_000), algorithm="hierarchical") == comm.size).all()
+        assert (
+            in_place(comm.allreduce, np.ones(500_000), algorithm="hierarchical") == comm.size
+        ).all()
     print(f"finished {comm.rank}")
 
 
