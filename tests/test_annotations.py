@@ -12,6 +12,7 @@ pytestmark = pytest.mark.skipif(not pages.DOCS.exists(), reason="installed witho
 
 TENSORS = """
 from typing import Any
+import numpy
 import hpcai
 import hpcai.rl
 from hpcai.inference import Engine
@@ -41,8 +42,11 @@ x = comm.irecv(x, 1).wait()
 reducer = hpcai.reduce.error_feedback(hpcai.reduce.by_gather(hpcai.compress.top_k(0.01)))
 reducer.reduce(x, comm, reducer.init(x))
 comm.send(x, "one")
+comm.allreduce(numpy.ones(2)).sum()
+comm.allgather(x).sum()
+comm.alltoall(x).sum()
 """
-"""Calls on another library's arrays. The last one is wrong."""
+"""Calls on another library's arrays. The last four are wrong."""
 
 
 EXCUSED = "import-not-found,import-untyped,var-annotated,assignment,no-redef,index,union-attr"
@@ -62,4 +66,6 @@ def test_annotations_accept_the_programs_of_the_manual(tmp_path):
     command = [sys.executable, "-m", "mypy", tmp_path]
     done = subprocess.run(command, capture_output=True, text=True, cwd=pages.ROOT)
     found = re.findall(r'(\w+\.py:\d+): error: (?!.* to "savez")', done.stdout)  # numpy's own
-    assert found == [f"tensors.py:{len(TENSORS.splitlines())}"], done.stdout + done.stderr
+    last = len(TENSORS.splitlines())
+    wrong = [f"tensors.py:{line}" for line in range(last - 3, last + 1)]
+    assert found == wrong, done.stdout + done.stderr

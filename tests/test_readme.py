@@ -11,7 +11,6 @@ from bench.headline import measure, rows
 from bench.headline import pages as figures
 from bench.headline.record import BUCKET_MIB, FAST_TCP, Record
 from tests.support import pages
-from tests.support.collectives import in_place
 
 README = pages.ROOT / "README.md"
 pytestmark = pytest.mark.skipif(not README.exists(), reason="installed without README")
@@ -65,7 +64,7 @@ def test_a_link_is_named_by_its_rate_and_each_size_has_its_fastest_rival():
     }
     gradients = {FAST_TCP: {BUCKET_MIB: {"mpi_gbit": 6.04}}}
     record = Record("a processor", allreduce={FAST_TCP: curves}, gradients=gradients)
-    row = in_place(rows.allreduce, record, FAST_TCP)
+    row = rows.allreduce(record, FAST_TCP)
     assert row.work == "all-reduce on TCP at 6 Gbit/s"
     assert row.default == "2.00x; worst size **0.50x**"
 

@@ -107,7 +107,8 @@ def _clipped_mean_into(x: Array, comm: Collectives, limit: float | None) -> Arra
         x[:] = 0
     elif norm > limit:
         x *= limit / norm
-    return comm.allreduce(x, "mean", out=x)
+    comm.allreduce(x, "mean")
+    return x
 
 
 def trimmed(f: int) -> Reducer:

@@ -413,7 +413,7 @@ def test_the_fast_path_meets_the_checked_path(kind, tmp_path):
                 if comm.rank
                 else np.zeros(shape, dtype)
             )
-            assert not getattr(comm, kind)(x).any()
+            assert not in_place(getattr(comm, kind), x).any()
 
     threads.run(2, program)
 

@@ -95,7 +95,7 @@ def test_copies_on_a_node_take_the_buffer_too(xp, kind):
         return len(launches_of(prepare)) / 4
 
     def program(comm):
-        return getattr(comm, kind)(xp.full(16 * PACKED, comm.rank, "f4")).get()
+        return in_place(getattr(comm, kind), xp.full(16 * PACKED, comm.rank, "f4")).get()
 
     assert launches(is_symmetric=False) <= launches(is_symmetric=True) + 2
     expected = np.repeat(np.arange(4) * (kind == "allgather"), 4 * PACKED)

@@ -76,7 +76,7 @@ def rotary_attention(comm):
 
 
 KEEPERS = {
-    "communicator": lambda comm: comm.allreduce,
+    "communicator": lambda comm: lambda x: comm.allreduce(x, out=x),
     **{
         f"reducer, {name}": reducer_means(name)
         for name in ("none", "fp8", "topk:0.1", "powersgd:2")

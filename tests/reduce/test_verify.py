@@ -283,11 +283,11 @@ def test_the_first_damaged_link_is_named_and_the_others_are_counted(senders, ran
     def program(comm):
         rows = np.zeros((4, 1))
 
-        def damaging(x):
-            Communicator.alltoall(comm, x)
+        def damaging(x, out=None):
+            result = Communicator.alltoall(comm, x, out)
             if x is rows and comm.rank in senders:
                 x[senders[comm.rank]] = 1
-            return x
+            return result
 
         comm.alltoall = damaging
         with pytest.raises(SilentCorruption, match=f"rank 2 to rank 3 .* digest{more}$") as error:

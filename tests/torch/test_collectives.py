@@ -20,7 +20,6 @@ from hpcai.ops import native  # noqa: E402
 from hpcai.torch.backend.calls import COMPLETED  # noqa: E402
 from hpcai.torch.backend.collectives import HEAD_ELEMENTS  # noqa: E402
 from tests.support.call_counts import warm_calls  # noqa: E402
-from tests.support.collectives import in_place  # noqa: E402
 
 LIMIT = timedelta(minutes=1)
 MAX = dist.ReduceOp.MAX
@@ -236,7 +235,7 @@ def test_dtypes_that_numpy_lacks_are_multiplied(world, comm, dtype, value):
     options.reduceOp = dist.ReduceOp.PRODUCT
     x = torch.full([2 * comm.size], value).to(dtype)
     world.reduce_scatter_single(part := torch.empty(2, dtype=dtype), x, options).wait()
-    in_place(world.allreduce, x, dist.ReduceOp.PRODUCT).wait()
+    world.allreduce(x, dist.ReduceOp.PRODUCT).wait()
     wide = torch.tensor(value * 1.0).dtype
     assert {*x.to(wide).tolist(), *part.to(wide).tolist()} == {value**comm.size}
 

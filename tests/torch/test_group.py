@@ -6,8 +6,6 @@ from datetime import timedelta
 import numpy as np
 import pytest
 
-from tests.support.collectives import in_place
-
 torch = pytest.importorskip("torch")
 dist = torch.distributed
 # names that 2.13 has others for
@@ -334,7 +332,7 @@ def test_direct_calls_take_a_tensor_as_gloos_do(world, gloo):
     for group in (world, gloo):
         x = drawn((3, 2), torch.float32)
         y = drawn((3, 2), torch.float32, 1)
-        in_place(group.allreduce, x, dist.ReduceOp.MAX).wait()
+        group.allreduce(x, dist.ReduceOp.MAX).wait()
         group.broadcast(y, group.size() - 1).wait()
         results.append((x.tolist(), y.tolist()))
     assert results[0] == results[1]

@@ -40,7 +40,6 @@ from hpcai.errors import (  # noqa: E402
     UsageError,
 )
 from hpcai.torch.backend import progress  # noqa: E402
-from tests.support.collectives import in_place  # noqa: E402
 
 LENGTHS = (0, 6, 20000)
 """Elements for each rank: none, a short message and a long one."""
@@ -362,7 +361,7 @@ def test_each_refusal_is_a_runtime_error_and_a_usage_error(world):
         check_refused(partial(world.send, [x], root), "invalid destination rank")
         check_refused(partial(world.recv, [x], root), "invalid source rank")
     check_refused(lambda: world.send([x], 0, -1), "Tag must be nonnegative")
-    check_refused(lambda: in_place(world.allreduce, [x, x]), "one tensor on each rank")
+    check_refused(lambda: world.allreduce([x, x]), "one tensor on each rank")
     check_refused(lambda: world.allreduce_coalesced([]), "empty list")
     check_refused(lambda: world.all_gather_single_coalesced([], [x]), "as many outputs as inputs")
     check_refused(lambda: world.alltoall([x] * ranks, [x] * (ranks + 1)), "tensors to send")

@@ -44,7 +44,7 @@ Immutable: TypeAlias = "complex | np.generic | JaxArray"
 """What a call cannot overwrite, so that it returns a new value. `complex` includes real numbers."""
 
 
-class NoResultAttribute(TypeError, AttributeError):
+class InPlaceTypeError(TypeError, AttributeError):
     """Also an AttributeError, so that debuggers and notebooks may probe a statement's value."""
 
 
@@ -61,7 +61,7 @@ def _refuse(*_: Any, **__: Any) -> NoReturn:
 
 
 def _refuse_attribute(*_: Any) -> NoReturn:
-    raise NoResultAttribute(ADVICE)
+    raise InPlaceTypeError(ADVICE)
 
 
 for _name in _USES:

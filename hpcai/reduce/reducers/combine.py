@@ -57,7 +57,8 @@ def exact() -> Reducer:
     """Return the plain all-reduce as a reducer. Cost: 8(P-1)/P bytes an element sent per rank."""
 
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
-        return Reduced(comm.allreduce(x, "mean", out=x), None, state)
+        comm.allreduce(x, "mean")
+        return Reduced(x, None, state)
 
     return Reducer("none", lambda x: None, reduce)
 
@@ -106,8 +107,9 @@ def _average_integers(codec: Codec, x: Array, payload: Payload, comm: Collective
     levels, *shared = payload
     xp = namespace(levels)
     largest = max(float(levels.max()), -float(levels.min())) if levels.size else 0.0
-    bound = int(comm.allreduce(np.array([largest]), "sum", out="new")[0])
-    total = levels.astype(_sum_dtype(levels, bound), order="C")
+    bound = np.array([largest])
+    comm.allreduce(bound, "sum")
+    total = levels.astype(_sum_dtype(levels, int(bound[0])), order="C")
     comm.allreduce(total, "sum")
 
     def decode(digits: Array) -> Array:

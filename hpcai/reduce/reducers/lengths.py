@@ -45,9 +45,9 @@ def in_bucket(repeats: bool) -> Iterator[None]:
 def require_equal_length(n: int, comm: Collectives) -> None:
     """Raise RankMismatch on all ranks unless all reduce n elements. Collective, between hosts."""
     # One all-reduce finds both extremes, since max(-n) = -min(n).
-    longest, negated_shortest = comm.allreduce(
-        np.array([n, -n], np.int64), "max", out="new"
-    ).tolist()
+    extremes = np.array([n, -n], np.int64)
+    comm.allreduce(extremes, "max")
+    longest, negated_shortest = extremes.tolist()
     if longest != -negated_shortest:
         raise RankMismatch(
             f"a reducer expected arrays of one length on all ranks, got {-negated_shortest} to "

@@ -77,7 +77,9 @@ def _mean_on_gpu(x: Array, comm: Collectives) -> Array:
 
 def global_largest_magnitude(x: Array, comm: Collectives) -> float:
     """Return the largest magnitude on any rank; NaN if any rank has a NaN. Collective."""
-    return float(comm.allreduce(np.array([largest_magnitude(x)]), "max", out="new")[0])
+    largest = np.array([largest_magnitude(x)])
+    comm.allreduce(largest, "max")
+    return float(largest[0])
 
 
 def largest_magnitude(x: Array) -> float:

@@ -10,8 +10,15 @@ from hpcai.reduce.reducers.codec_table import by_name
 from tests.support.collectives import in_place
 from tests.support.comm.tensors import CALLS, WITH_OUT
 
+
+def by_statement(comm, x):
+    comm.allreduce(x)
+    return x
+
+
 OTHERS = {
     "barrier": lambda comm, x: (comm.barrier(), x)[1],
+    "statement": by_statement,
     "number": lambda comm, x: x * comm.allreduce(1.5),
     "object": lambda comm, x: x * comm.broadcast_object(comm.rank + 2),
     "loss": lambda comm, x: in_place(comm.allgather, x.sum()),

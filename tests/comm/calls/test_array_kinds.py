@@ -167,7 +167,7 @@ def test_fortran_order_stays_and_changes_no_value(algorithm, dtype, op):
             lambda x: comm.reduce_scatter(x, op, algorithm=algorithm),
             lambda x: in_place(comm.allgather, x, algorithm=algorithm),
             lambda x: comm.broadcast(x, 1, algorithm=algorithm),
-            comm.alltoall,
+            lambda x: in_place(comm.alltoall, x),
         ):
             x = field(comm.rank, dtype)
             expected = call(x.copy("C"))

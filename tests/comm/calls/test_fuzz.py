@@ -186,7 +186,7 @@ def call(group, drawn, x, parts):
     if has_source(group, drawn):
         from_source(group, drawn, x, parts, algorithm)
     elif kind in ("allreduce", "iallreduce"):
-        returned = getattr(group, kind)(x, op, algorithm=drawn.algorithm)
+        returned = in_place(getattr(group, kind), x, op, algorithm=drawn.algorithm)
         if kind == "iallreduce":
             returned.wait()
         check_reduced(x, parts, slice(None), drawn)

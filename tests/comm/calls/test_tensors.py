@@ -1,7 +1,7 @@
 """Every call takes every library, memory format and dtype, and returns the caller's kind of array."""
 
+import copy
 import itertools
-import warnings
 
 import numpy as np
 import pytest
@@ -11,7 +11,7 @@ from hpcai.comm import threads
 from hpcai.comm.calls import operands
 from hpcai.comm.checking import checks
 from hpcai.common.xp import bfloat16, to_host
-from hpcai.errors import RankMismatch
+from hpcai.errors import RankMismatch, UsageError
 from hpcai.ops import foreign, native
 from tests.support import command, device
 from tests.support.call_counts import warm_calls
@@ -51,7 +51,6 @@ def is_same(x, expected):
     return plain(x).dtype == expected.dtype and np.array_equal(plain(x), expected)
 
 
-@pytest.mark.filterwarnings("ignore:reduce_scatter returns a copy")
 @pytest.mark.parametrize(
     "per_node, dtypes",
     [
@@ -124,7 +123,7 @@ def test_a_value_without_axes_is_gathered_as_a_number_is(move, size):
 
 
 @pytest.mark.slow
-def test_changes_of_a_chunk_reach_allgather_or_there_is_a_warning():
+def test_changes_of_a_chunk_reach_allgather_or_are_refused():
     torch = pytest.importorskip("torch")
 
     def program(comm):
@@ -133,10 +132,11 @@ def test_changes_of_a_chunk_reach_allgather_or_there_is_a_warning():
             assert (in_place(comm.allgather, x) == 6).all()
 
     threads.run(2, program)
-    with pytest.warns(UserWarning, match="reduce_scatter returns a copy"):
-        threads.alone().reduce_scatter(torch.ones(2, 3).T)
-    with pytest.warns(UserWarning, match=r"pass x.reshape\(1\) to both"):
-        threads.run(2, lambda comm: comm.reduce_scatter(torch.tensor(1.0)))
+    for x in (torch.ones(2, 3).T, torch.tensor(1.0), np.array(1.0)):
+        chunks = threads.run(2, lambda comm, x=x: comm.reduce_scatter(copy.deepcopy(x)))
+        assert (chunks[1] == 2).all()
+        with pytest.raises((RuntimeError, ValueError), match="inference tensor|read-only"):
+            chunks[1] *= 3
 
 
 @pytest.mark.promise
@@ -224,32 +224,36 @@ def test_an_adopted_tensor_is_symmetric():
 
 
 @pytest.mark.slow
-def test_a_call_that_cuts_the_graph_warns_at_the_line_of_the_program():
+def test_backward_through_a_collective_raises_but_a_metric_works():
     torch = pytest.importorskip("torch")
-    calls = [
-        *READING.values(),
-        *(lambda c, x, call=call: call(c, x, out=torch.ones(2, 3)) for call in WITH_OUT.values()),
-        lambda comm, x: in_place(comm.allgather, x.sum()),
-    ]
     x = torch.ones(2, 3, requires_grad=True)
+    calls = [call for name, call in READING.items() if name not in ("adopt", "scatter")]
+    calls += [lambda comm, x: comm.allgather(x.sum()), lambda comm, x: comm.scatter(x)]
     for call in calls:
-        with pytest.warns(UserWarning, match="is not differentiable") as warned:
-            threads.run(2, call, 2 * x)
-        assert all(
-            warning.filename.endswith("tensors.py") and "/tests/" in warning.filename
-            for warning in warned
-        )
-        threads.run(2, call, x.detach())
-        threads.run(2, torch.no_grad()(call), x)
+        result, _ = threads.run(2, call, 2 * x)
+        detached, _ = threads.run(2, call, 2 * x.detach())
+        result /= 2
+        assert result.tolist() == (detached / 2).tolist()
+        with pytest.raises(UsageError, match="not differentiable"):
+            result.sum().backward()
+        assert not threads.run(2, torch.no_grad()(call), x)[0].requires_grad
 
-    def program(comm):
-        with pytest.raises(UserWarning):
-            comm.allgatherv(x)
-        comm.barrier()
 
-    with warnings.catch_warnings():
-        warnings.simplefilter("error")
-        threads.run(2, program)
+@pytest.mark.slow
+def test_a_second_array_is_refused_for_a_tensor_that_requires_a_gradient():
+    torch = pytest.importorskip("torch")
+    x = torch.ones(2, 3, requires_grad=True)
+    for name, call in WITH_OUT.items():
+
+        def program(comm, call=call):
+            call(comm, x, out=torch.ones(2, 3))
+
+        threads.run(2, torch.no_grad()(program))
+        if name == "isend":  # a pipeline sends its activations, and calls backward itself
+            threads.run(2, program)
+            continue
+        with pytest.raises(TypeError, match=r"pass x.detach\(\)"):
+            threads.run(2, program)
 
 
 @pytest.mark.slow

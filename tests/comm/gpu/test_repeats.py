@@ -54,7 +54,7 @@ def result_of(comm, kind, x, out):
     if kind == "allgather" and out is not None:
         x = x[comm.chunk(x.size)]
     arguments = {"allgather": (), "alltoall": (), "broadcast": (1,)}.get(kind, ("max",))
-    return getattr(comm, kind)(x, *arguments, out=out)
+    return in_place(getattr(comm, kind), x, *arguments, out=out)
 
 
 @pytest.mark.parametrize("n", [120, 1200])

@@ -69,7 +69,7 @@ def called(comm, kind, x, op="mean", algorithm="auto"):
     if kind == "alltoall":
         return in_place(comm.alltoall, x[: x.size - x.size % comm.size].reshape(comm.size, -1))
     arguments = {"allgather": (), "broadcast": (comm.size - 2,)}.get(kind, (op,))
-    return getattr(comm, kind)(x, *arguments, algorithm=algorithm)
+    return in_place(getattr(comm, kind), x, *arguments, algorithm=algorithm)
 
 
 def assert_as_on_cpu(comm, kind, n, dtype, op="mean", algorithm="auto"):

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 from hpcai.common.xp import CPU_DTYPES, DTYPES
+from tests.support.collectives import in_place
 
 
 def across_nodes(comm, monkeypatch, per_node=1, executor="auto", cyclic=False):
@@ -48,8 +49,8 @@ def random_call(rng, size):
             bytearray(np.random.default_rng([seed, comm.rank]).bytes(length * dtype.itemsize)),
             dtype,
         )
-        return getattr(comm, kind)(
-            x.reshape(size, -1) if kind == "alltoall" else x, **named
+        return in_place(
+            getattr(comm, kind), x.reshape(size, -1) if kind == "alltoall" else x, **named
         ).tobytes()
 
     return call, kind in ("allreduce", "allgather", "broadcast")

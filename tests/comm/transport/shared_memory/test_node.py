@@ -161,7 +161,7 @@ def test_symmetric_arrays_are_read_where_the_others_have_them(size):
             x[:] = own_array
             if kind == "allgather":
                 x.reshape(size, -1)[np.arange(size) != comm.rank] = -1
-            kept = getattr(comm, kind)(x)
+            kept = in_place(getattr(comm, kind), x)
             results[kind] = kept.copy()
         return results
 
