@@ -61,7 +61,7 @@ def results_of(comm):
 def by_algorithm(collective, algorithm, skipped, x):
     """Plans are kept by length, so each algorithm skips another number of elements."""
     with mock.patch.object(cost_model, "choose_for", return_value=algorithm):
-        return collective(x[skipped:])
+        return in_place(collective, x[skipped:])
 
 
 def main():

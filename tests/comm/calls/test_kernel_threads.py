@@ -42,9 +42,9 @@ def results_of(comm):
         values = rng.standard_normal(n, np.float32)
         for x in (np.empty_like(values), comm.symmetric_empty(n)):
             for call in (
-                comm.allreduce,
+                lambda x: in_place(comm.allreduce, x),
                 comm.reduce_scatter,
-                comm.allgather,
+                lambda x: in_place(comm.allgather, x),
                 lambda x: comm.broadcast(x, 1),
                 lambda x: in_place(comm.alltoall, x.reshape(comm.size, -1)),
                 lambda x: comm.allgatherv(x[comm.rank :]),
