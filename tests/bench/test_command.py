@@ -224,7 +224,7 @@ def test_a_refusal_is_one_line_before_any_measurement(tmp_path):
         ("--json=", "expected the path of a file"),
         ("--json file/out.json", "cannot be written to"),
         ("--plot plot.bmp", "expected a name that ends in .png, .svg, .pdf"),
-        ("--plot a.png --json ./a.png", "expected different files"),
+        ("--plot a.png --json ./a.png", "is the file of --plot"),
     ],
 )
 def test_bad_arguments(arguments, message, tmp_path, monkeypatch):

@@ -30,6 +30,8 @@ FIXED_OPTIONS = {
     "resume": "never",
     "checkpoint_dir": None,
     "metrics_file": None,
+    "metrics_textfile": None,
+    "metrics_port": None,
     "trace_file": None,
     "plot": False,
     "sample_bytes": 0,

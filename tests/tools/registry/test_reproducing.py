@@ -114,3 +114,11 @@ def test_an_irreproducible_version_is_refused(registry):
             reproduce(registry, "cnn", hpcai.init(), others=[other])
     with pytest.raises(UsageError, match="trained on 1 rank.*mpirun -n 1"):
         hpcai.run_threads(2, lambda comm: reproduce(registry, "mlp", comm))
+
+
+def test_a_reproduction_leaves_the_files_of_the_original_run(registry, tmp_path):
+    pytest.importorskip("prometheus_client")
+    registered(registry, metrics_textfile="run.prom")
+    (tmp_path / "run.prom").write_text("of a later run")
+    reproduce(registry, "mlp", hpcai.init())
+    assert (tmp_path / "run.prom").read_text() == "of a later run"
