@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.common import log
 from hpcai.common.text import counted, name_list, short_repr
 from hpcai.common.xp import Array
 from hpcai.data.encoding import array_scales
@@ -575,9 +574,7 @@ def _look_like_classes(values: list[Any], samples: int) -> bool:
     return counts_from_zero or are_classes(np.array(sorted(values), np.float64), samples)
 
 
-def fit_inputs(
-    rows: TrainingRows, label: str, options: FileOptions, held_out: Sequence[FileSource] = ()
-) -> FittedInputs:
+def fit_inputs(rows: TrainingRows, label: str, options: FileOptions) -> FittedInputs:
     """Return the inputs: a table's columns, or else a column of arrays.
 
     Raises: UsageError, DataError.
@@ -611,9 +608,6 @@ def fit_inputs(
             options.numbers_only and not options.has_table_options and not has_models_columns
         )
         chosen = names if as_numbers else others
-        if names and not has_models_columns and not options.has_table_options:
-            splits = [rows, *map(TrainingRows, held_out)]
-            chosen = [name for name in chosen if name in names or _is_usable(name, splits, options)]
         return _table_inputs(rows, chosen, others, options)
     if not names:
         raise _no_inputs(options)
@@ -628,21 +622,6 @@ def fit_inputs(
     channels = rows.channels(names, unused, model, earlier) if has_arrays else None
     inputs = _array_inputs(rows, names, has_arrays, options, follows_model, channels, bool(field))
     return inputs._replace(notes=(*inputs.notes, *_unused_note(others, names)))
-
-
-def _is_usable(name: str, splits: list[TrainingRows], options: FileOptions) -> bool:
-    """Return whether a column of texts or dates can be an input; else warn."""
-    from hpcai.data.table import apply, reader  # here, since they import Arrow
-
-    try:
-        fitted = reader.fit_columns(options.name, {name: splits[0].drawn[name]}, DataOptions())
-        if fitted.encoding["columns"]:
-            for rows in splits[1:]:
-                apply.feature_encoder(fitted.encoding)(rows.drawn)
-    except DataError as error:
-        log.warn(f"column {name!r} is left out: {error}")
-        return False
-    return True
 
 
 def unnamed_inputs(

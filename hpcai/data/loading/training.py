@@ -147,7 +147,7 @@ def _column_dataset(sources: Sequence[FileSource], options: FileOptions) -> Data
     def fit() -> tuple[FittedInputs, FittedLabel]:
         rows = TrainingRows(sources[0])
         label = fitting.fit_label(rows, options)
-        return fitting.fit_inputs(rows, label.name, options, sources[1:]), label
+        return fitting.fit_inputs(rows, label.name, options), label
 
     inputs, label = ranks.on_root(fit)
     if not label.outputs:
