@@ -10,7 +10,7 @@ from hpcai.comm import threads
 from hpcai.comm.work_group import WorkGroup
 from hpcai.data.loading import listing
 from hpcai.data.loading.formats.format import ALPHABETICAL, UNFILTERED
-from hpcai.errors import UsageError
+from hpcai.errors import DataError, UsageError
 from hpcai.run.tracked.kinds import loader_position
 from hpcai.tools.predict.predictions import predictions
 from tests.released import folders
@@ -45,6 +45,10 @@ def order(loader):
 @pytest.mark.parametrize("rule, kind, files, fingerprint", READ)
 def test_a_state_keeps_its_files(tmp_path, rule, kind, files, fingerprint):
     source = folders.make(tmp_path, kind)
+    if kind in ("metadata", "part", "two series"):
+        with pytest.raises(DataError):
+            hpcai.data.loader(source, 4, threads.alone())
+        source = [tmp_path / name for name in folders.FOLDERS[kind]]
 
     def resume(comm):
         loader, tracked = (hpcai.data.loader(source, 4, comm) for _ in range(2))
@@ -94,8 +98,7 @@ def test_a_run_keeps_its_rows_and_predictions_follow_the_numbers(
 @pytest.mark.parametrize("names", ["t0.25 t0.5 t2 t10", "c2/r9 c2/r10 c10/r1"])
 def test_files_follow_their_numbers_unless_they_are_listed(tmp_path, names):
     names = [f"{name}.jsonl" for name in names.split()]
-    with pytest.warns(UserWarning, match="in the order 2 before 10"):
-        loader = hpcai.data.loader(folders.write(tmp_path, names), 4, shuffle=False)
+    loader = hpcai.data.loader(folders.write(tmp_path, names), 4, shuffle=False)
     assert order(loader) == [*range(len(names))]
     backward = hpcai.data.loader([tmp_path / name for name in names[::-1]], 4, shuffle=False)
     assert order(backward) == order(loader)[::-1]
@@ -113,14 +116,14 @@ X = np.stack([*NUMBERS.values()], 1)
 DAYS = ROW.astype("datetime64[D]")
 
 
-def fit_with(tmp_path, columns):
+def fit_with(tmp_path, columns, **options):
     """Train on NUMBERS and further columns."""
     table = pa.table(NUMBERS | {"target": np.sin(ROW)} | columns)
     for part, split in enumerate(["train", "train", "test"]):
         folder = tmp_path / "data" / split
         folder.mkdir(parents=True, exist_ok=True)
         pq.write_table(table.slice(20 * part, 20), folder / f"{part}.parquet")
-    return fit(f"data-files:{tmp_path}/data", tmp_path / "run")
+    return fit(f"data-files:{tmp_path}/data", tmp_path / "run", **options)
 
 
 def test_an_array_that_lacks_a_column_of_the_files_is_refused(tmp_path):
@@ -137,9 +140,9 @@ def test_an_array_that_lacks_a_column_of_the_files_is_refused(tmp_path):
         ("labels", ["u", "v"] * 30),
     ],
 )
-def test_a_further_column_does_not_stop_training(tmp_path, monkeypatch, name, cells):
-    lines = []
-    monkeypatch.setattr("hpcai.common.log.warn", lambda line, *_: lines.append(line))
-    encoding = fit_with(tmp_path, {name: cells}).data.encoding
+def test_a_further_column_is_refused_before_training_until_it_is_ignored(tmp_path, name, cells):
+    with pytest.raises((DataError, UsageError), match=name):
+        fit_with(tmp_path, {name: cells})
+    assert not [*tmp_path.glob("run/checkpoints/step-*")]
+    encoding = fit_with(tmp_path, {name: cells}, ignore_columns=[name]).data.encoding
     assert (encoding["input_columns"], encoding["label"]["name"]) == (["a", "b"], "target")
-    assert repr(name) in lines[0]

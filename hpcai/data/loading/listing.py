@@ -443,10 +443,6 @@ class Listing:
             yield f"did not find {describe(gaps, 'that the others imply')}"
         yield from self.doubts[:NAMED_FILES]
         yield from map(printable, self.remarks.values())
-        by_split = ([file for file in self._select(split) if file.size] for split in splits)
-        if self._options.is_ordered and any(self._by_number(files) != files for files in by_split):
-            order = "2 before 10" if self._options.listing == BY_NUMBER else "10 before 2"
-            yield f"took numbered files in the order {order}; other programs may differ"
         if self.partitions and self.format_class.skips_unwanted:
             keys = name_list([column.name for column in self.partitions])
             yield (
@@ -482,7 +478,7 @@ def files_by_split(
         (FileFormat,),
         {"name": "tables", "suffixes": tuple(suffixes), "skips_unwanted": True},
     )
-    options = ReadOptions(block_limit=0, listing=rule, is_ordered=True)
+    options = ReadOptions(block_limit=0, listing=rule)
     listing = Listing([place], options, Storage(), format_class)
     for file in listing.files:
         if file.name in listing.missing:

@@ -150,7 +150,6 @@ def loader(
         image_mode=image_mode,
         skip_broken=bool(skip_broken),
         ignore=arguments["ignore"] or (),
-        is_ordered=not shuffle,
         fills=fill_values or DEFAULT_FILLS,
     )
     index = indexing.build(listing.source_paths(source), options, Storage(timeout), ranks)

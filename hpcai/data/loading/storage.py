@@ -163,7 +163,8 @@ def join_stores(place: str, entries: list[FoundFile]) -> list[FoundFile]:
         stem, is_inside, _ = entry.path.partition(f"{ZARR}/")
         if is_inside and f"{ZARR}/" not in place:
             store = stem + ZARR
-            entry = FoundFile(store, entry.size + (joined[store].size if store in joined else 0))
+            known = joined.get(store) or _found_store(store, 0)
+            entry = known._replace(size=known.size + entry.size)
         joined[entry.path] = entry
     return [*joined.values()]
 
@@ -247,6 +248,8 @@ class Storage:
         is_local = not file.is_remote or file.path.startswith(_FILE)
 
         def stat_file() -> FoundFile:
+            if file.path.endswith(ZARR):
+                return _found_store(file.path, file.size)
             if is_local:
                 return _found_file(file.path, os.stat(file.path.removeprefix(_FILE)), "")
             with self._borrow(file.path) as (system, key):
@@ -432,6 +435,13 @@ def _found_file(path: str, status: os.stat_result, real: str) -> FoundFile:
     if real == path:
         real = path  # one string object in place of two equal ones
     return FoundFile(path, status.st_size, status.st_mtime_ns + status.st_ctime_ns, real)
+
+
+def _found_store(path: str, size: int) -> FoundFile:
+    """Return a Zarr store with the version of its folder, which writing the store anew changes."""
+    if "://" in path:
+        return FoundFile(path, size)
+    return _found_file(path, os.stat(path), "")._replace(size=size)
 
 
 def _find_local(place: str) -> list[FoundFile]:

@@ -180,6 +180,10 @@ def _column_dataset(sources: Sequence[FileSource], options: FileOptions) -> Data
         declared = () if label.is_transformed else fitting.declared_classes(index, label.name)
         targets = encoders.target_encoder(label.name, spec, declared)
         source.convert = functools.partial(encoders.sample_of, encode, targets)
+    if inputs.first_dtype is None:  # else a gap in the test rows would show only after an epoch
+        ranks.on_root(
+            lambda: [len(source.take(TrainingRows(source).ids)) for source in sources[1:]]
+        )
     return dataset
 
 

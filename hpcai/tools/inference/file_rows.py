@@ -85,9 +85,7 @@ def find_rows(
             "with a loader that has these transforms, and give its arrays to hpcai.predictions"
         )
     unread = record.get("unread_npy", [])
-    options = ReadOptions(
-        memory // 2, as_table=True, listing=rule, is_ordered=True, unread_npy=unread
-    )
+    options = ReadOptions(memory // 2, as_table=True, listing=rule, unread_npy=unread)
     options = options._replace(fills=record.get("fills", options.fills), ignore=(*ignore,))
     if "axes" in encoding:
         axes = (

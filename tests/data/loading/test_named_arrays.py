@@ -297,3 +297,12 @@ def test_a_virtual_data_set_needs_its_sources(tmp_path):
     (tmp_path / "source.h5").unlink()
     with pytest.raises(UsageError, match="x needs the file source.h5"):
         files.alone(tmp_path / "a.h5")
+
+
+def test_a_store_that_is_written_again_while_it_streams_is_refused(tmp_path):
+    write(path := tmp_path / "3.zarr", x=X)
+    os.utime(path, (1, 1))  # the clock of files is coarse
+    loader = files.alone(path, cache=False)
+    write(path, x=X[::-1])
+    with pytest.raises(DataError, match="3.zarr was written again"):
+        list(loader)

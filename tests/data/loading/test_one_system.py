@@ -247,20 +247,6 @@ def test_y_is_not_silently_the_label_beside_target(tmp_path):
     assert trained.data.encoding["input_columns"] == ["x", "y"]
 
 
-def test_no_column_is_left_out_or_taken_for_the_label_by_a_guess(tmp_path):
-    days = pa.array(np.arange(10).astype("datetime64[D]"), mask=np.arange(10) == 7)
-    rows = pa.table(
-        {"a": [0.1, 0.2] * 5, "target": [0, 1] * 5, "labels": ["n", "y"] * 5, "checked": days}
-    )
-    folder = write(tmp_path / "set", train=rows, test=rows)
-    with pytest.raises(UsageError, match="name the label with --label-column"):
-        fit(1, folder, tmp_path / "run")
-    with pytest.raises(DataError, match="checked"):
-        fit(1, folder, tmp_path / "run", label_column="target", ignore_columns=["labels"])
-    trained = fit(1, folder, tmp_path / "run", ignore_columns=["labels", "checked"])
-    assert trained.data.encoding["input_columns"] == ["a"]
-
-
 NUMBERS = np.arange(40) % 2
 LABELS = {
     "column": (NUMBERS[:, None], (), [0, 1]),
@@ -503,7 +489,7 @@ def test_the_positions_of_class_folders_are_no_regression_target(tmp_path):
 def test_predictions_are_not_written_among_their_samples(tmp_path, data, name):
     rows = table(40, 0)
     trained = fit(1, write(tmp_path / "set", rows=rows), tmp_path / "run")
-    with pytest.raises(UsageError, match="would be among the files of the data"):
+    with pytest.raises(UsageError, match="would be among the files of the data|is the file of"):
         predictions(trained, f"{tmp_path}/{data}", output=tmp_path / "set" / name)
     assert pq.read_table(tmp_path / "set") == rows
 

@@ -53,7 +53,6 @@ class ReadOptions(NamedTuple):
         as_table: whether times are read as for tables; see `columns.times_as_in_tables`.
         listing: one of LISTINGS.
         fills: the rule for the missing values of arrays; see fills.py.
-        is_ordered: whether the user sees the samples in the order of the files.
         unread_npy: columns to ignore if they are .npy files. They need not exist.
         axes: the run's layout of named arrays (axes.py); None reads arrays as they are stored.
         resumes: whether the caller compares the files with those that a run has trained on. Then
@@ -71,7 +70,6 @@ class ReadOptions(NamedTuple):
     verify: bool = False
     as_table: bool = False
     listing: str = BY_NUMBER
-    is_ordered: bool = False
     unread_npy: Sequence[str] = ()
     axes: dict[str, Any] | None = None
     fills: str = DEFAULT_FILLS
