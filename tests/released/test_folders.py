@@ -128,7 +128,7 @@ def fit_with(tmp_path, columns, **options):
 
 def test_an_array_that_lacks_a_column_of_the_files_is_refused(tmp_path):
     trained = fit_with(tmp_path, {"site": ["u", "v"] * 30})
-    with pytest.raises(UsageError, match=r"expected numbers, \(n, 4\)"):
+    with pytest.raises(DataError, match="expected the table.s columns by name"):
         trained.predict(X)
 
 
