@@ -45,7 +45,7 @@ from hpcai.comm.watchdog import heartbeat, stacks, timeouts
 from hpcai.comm.watchdog.background import Background, Deferred, Request, of_this_thread
 from hpcai.comm.watchdog.guard import CallGuard, exclusive
 from hpcai.common import eager
-from hpcai.common.xp import Array, gpu_of, namespace
+from hpcai.common.xp import Array, gpu_of, namespace, subclass_problem
 from hpcai.errors import LaunchError, UsageError
 from hpcai.ops import foreign
 
@@ -363,6 +363,8 @@ class Communicator:
         xp = namespace(x)
         if not isinstance(x, xp.ndarray):
             raise TypeError(f"adopt expected a numpy array, got {type(x).__name__}")
+        if problem := subclass_problem(x):
+            raise TypeError(f"adopt {problem}")
         with gpu_of(x):
             # cupy allocates on the current GPU, which need not be that of `x`.
             symmetric = self.symmetric_empty(x.shape, x.dtype, xp)

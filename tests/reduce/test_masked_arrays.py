@@ -51,11 +51,14 @@ def test_a_matrix_is_averaged():
     "call",
     [
         lambda comm, x: comm.allreduce(x),
+        lambda comm, x: comm.allreduce(x, out="new"),
+        lambda comm, x: comm.iallreduce(x).wait(),
+        lambda comm, x: comm.adopt(x),
         lambda comm, x: by_name("int8", 2).reduce(x, comm, None),
         lambda comm, x: robust.median().reduce(x, comm, None),
         lambda comm, x: verify.Verified(comm).allreduce(x),
     ],
-    ids=["allreduce", "codec", "robust", "verified"],
+    ids=["allreduce", "new", "iallreduce", "adopt", "codec", "robust", "verified"],
 )
 def test_other_calls_advise_to_fill_it(call):
     with pytest.raises(TypeError, match=r"x.filled\(0\)"):

@@ -62,6 +62,7 @@ def refuse() -> None:
             f"{found}, but the MPI job has only 1 rank, as under torchrun, so hpcai would average "
             "and exchange nothing. Start the program with `mpirun -n RANKS hpcai torch "
             "PROGRAM.py`, or Horovod's with `hpcai torch.horovod`. If each process is meant to "
-            "work alone, begin with hpcai.init(MPI.COMM_SELF), with MPI from mpi4py. To divide "
-            "data among torchrun's processes, give the loader comm=hpcai.torch.data.ranks()"
+            "work alone, begin with hpcai.init(MPI.COMM_SELF), with MPI from mpi4py, or unset "
+            "WORLD_SIZE. To divide data among torchrun's processes, give the loader "
+            "comm=hpcai.torch.data.ranks()"
         )
