@@ -262,6 +262,13 @@ def _program(args: SubmitOptions, command: list[str]) -> _Submission:
     folder = Path(args.log_dir or f"runs/{name}").absolute()
     ranks = args.nodes * args.ranks_per_node
     notes = checks.program_warnings(command, ranks, has_pattern=bool(args.checkpoints))
+    # These options, or a placeholder, may give each task a directory of its own.
+    has_own_folders = args.fill_command or re.search("run.dir=|config=", " ".join(args.sweep))
+    if name == "hpcai.train" and args.sweep and not has_own_folders:
+        raise UsageError(
+            "--sweep: expected a directory for each task, got one for all, where they would resume "
+            "from each other; leave out `hpcai train`, and give only its options after --"
+        )
     if name == "hpcai.train" and not any(word.partition("=")[0] == "--resume" for word in command):
         command = [*command, "--resume", "auto"]  # or each allocation would begin afresh
         notes.append(

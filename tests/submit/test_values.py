@@ -87,6 +87,11 @@ def test_a_placeholder_in_the_command_is_filled_or_refused(name, word):
     assert task_of("0", name, arguments=["train", word], fills_command=True).arguments[1] == "0"
 
 
+def test_the_tasks_of_the_trainer_do_not_share_a_directory(capsys):
+    code, _, err = run(capsys, "--dry-run", "--sweep=lr=1,2", "--", "hpcai", "train", "--steps=1")
+    assert (code, "a directory for each task" in err) == (2, True)
+
+
 URL = "https://ada:dummy-secret@127.0.0.1/a.parquet"
 
 
