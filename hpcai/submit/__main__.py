@@ -590,6 +590,7 @@ def _writing_script(path: Path, text: str) -> Iterator[Path]:
 
     Replacing an earlier script is safe, since the scheduler keeps its own copy of a queued one.
     """
+    files.require_own(path, "max_restarts=", "move it, or give another --log-dir or --run-dir")
     # Innermost first, the order in which rmdir can remove them.
     new_folders = [folder for folder in path.parents if not folder.exists()]
     previous_script = path.read_bytes() if path.is_file() else None

@@ -179,9 +179,9 @@ def test_a_job_that_pbs_refuses_leaves_nothing(pbs, submit, tmp_path):
     )
     assert not (tmp_path / "logs").exists()
     (tmp_path / "logs").mkdir()
-    (tmp_path / "logs/program.pbs").write_text("of an earlier job")
+    (tmp_path / "logs/program.pbs").write_text("max_restarts=3")
     assert submit("--", "./work")[0] == 2
-    assert (tmp_path / "logs/program.pbs").read_text() == "of an earlier job"
+    assert (tmp_path / "logs/program.pbs").read_text() == "max_restarts=3"
 
 
 def test_tasks_of_a_sweep_go_on_in_new_jobs_and_are_followed_to_their_ends(

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from hpcai.errors import UsageError
-from hpcai.submit import placeholders
+from hpcai.submit import placeholders, script
+from hpcai.submit.__main__ import _writing_script
 from hpcai.submit.request import BatchJob
 from tests.support.submit.batch_script import script_run
 from tests.support.submit.submit import run
@@ -90,6 +91,16 @@ def test_a_placeholder_in_the_command_is_filled_or_refused(name, word):
 def test_the_tasks_of_the_trainer_do_not_share_a_directory(capsys):
     code, _, err = run(capsys, "--dry-run", "--sweep=lr=1,2", "--", "hpcai", "train", "--steps=1")
     assert (code, "a directory for each task" in err) == (2, True)
+
+
+def test_a_script_is_private_and_replaces_none_of_the_user():
+    with _writing_script(Path("new.sbatch"), script.train(BatchJob())) as path:
+        assert path.stat().st_mode & 0o077 == 0
+    with _writing_script(path, "my own"):
+        pass
+    with pytest.raises(UsageError, match="hpcai has not written it"), _writing_script(path, ""):
+        pass
+    assert path.read_text() == "my own"
 
 
 URL = "https://ada:dummy-secret@127.0.0.1/a.parquet"

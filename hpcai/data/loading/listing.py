@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from hpcai.common.text import common_prefix, counted, name_list, printable, short_repr
+from hpcai.common.urls import require_no_secret
 from hpcai.data.loading import partitions, records
 from hpcai.data.loading.columns import FileColumn
 from hpcai.data.loading.formats import folders, table
@@ -75,7 +76,10 @@ def source_paths(source: Any) -> tuple[str, ...]:
             "source: expected a folder, file, pattern or URL, or a list of these, got "
             f"{short_repr(source)}"
         )
-    return tuple(os.fsdecode(member) for member in members)
+    paths = tuple(os.fsdecode(member) for member in members)
+    for path in paths:
+        require_no_secret("source", path)
+    return paths
 
 
 class Listing:

@@ -14,7 +14,7 @@ from typing import Any
 
 from hpcai.tools.serve.errors import HttpError
 
-Address = tuple[str, int]
+Address = tuple[str, int | None]
 
 SOCKET_TABLES = ("/proc/net/tcp", "/proc/net/tcp6")
 
