@@ -44,11 +44,13 @@ def test_batches_get_the_encoding_and_the_bits_of_a_table():
         encode({"size": columns["size"]})
 
 
-def test_unreadable_objects_are_named_and_left_out():
+def test_bytes_are_left_out_and_unreadable_numbers_are_refused():
     columns = {
         "raw": np.array([b"\xff", b"a"] * 30, object),
         "stray": np.array([*range(59), "x"], object),
     }
-    fitted = reader.fit_columns("rows", columns, DataOptions())
+    with pytest.raises(DataError, match="column 'stray': expected a number, got 'x'"):
+        reader.fit_columns("rows", columns, DataOptions())
+    fitted = reader.fit_columns("rows", columns, DataOptions(columns=[("stray", "ignore")]))
     assert fitted.width == 0
     assert [note.split()[0] for note in fitted.notes if "left out" in note] == ["raw", "stray"]
