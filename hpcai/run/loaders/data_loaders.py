@@ -587,7 +587,7 @@ def _digests_of_held_samples(dataset: Any) -> list[str]:
         # Indices, as a Subset has them, say nothing about the samples.
         indices = [id(part.indices) for part in parts if arrays.is_subclass(type(part), *SUBSET)]
         tables = [part for part in parts if _rows(part) >= len(dataset) and id(part) not in indices]
-        held = [part for part in parts if arrays.library_of(type(part))]
+        held = [part for part in parts if arrays.library_of(part.__class__)]
         paths = [os.fspath(part) for part in parts if isinstance(part, (str, os.PathLike))]
         if tables:
             return [*map(batch_contents.digest_of, tables + held), *paths]

@@ -430,7 +430,7 @@ def _store(world: Communicator, timeout: timedelta) -> Any:
     """Return a store that rank 0 serves; only on loopback if all ranks reach it there."""
     world.on_root(lambda: _allow_connections(world.size))
     address = reachable_address(world)
-    settings = {"world_size": world.size, "timeout": timeout}
+    settings: dict[str, Any] = {"world_size": world.size, "timeout": timeout}
     endpoint = ("", 0)
     server = None
     if world.rank == 0:
