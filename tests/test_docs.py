@@ -56,6 +56,8 @@ INNER = {
         "nn.packed.packed",
     ),
     "nn.losses.with_sample_weights",
+    "nn.own_layers.compared_between_ranks",
+    "nn.own_layers.with_fresh_gradients",
     *(f"nn.grouped.{name}" for name in ("attention", "capped", "gate", "head_norm", "scaled")),
     "nn.layers.matmul",
     "nn.layers.matmul_gelu",
