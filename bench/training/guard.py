@@ -147,13 +147,12 @@ def planted(flip: Flip) -> Iterator[list[int]]:
         return result
 
     def exchange(name: str) -> Callable[..., Any]:
-        def call(self: Communicator, x: Any, out: Any = None) -> Any:
-            result = originals[name](self, x, out)
+        def call(self: Communicator, x: Any) -> None:
+            originals[name](self, x)
             is_targeted = flip.kind in ("payload", "received") and x.nbytes > 16 * self.size
             if is_targeted and due(flip.kind):
                 # the row from another rank
                 strike(x[(self.rank + 1 + flip.bit % (self.size - 1)) % self.size])
-            return result
 
         return call
 

@@ -423,7 +423,7 @@ class Verified:
         payloads = [x if rank == root else np.empty(0) for rank in range(self.size)]
         local_digest = digest(payloads[self.rank])
         self.comm.broadcast(x, root)
-        self._require_intact(payloads, self._digests_of_all(local_digest))
+        self._require_intact(payloads, self.comm.allgather, [local_digest] * self.size)
         return x
 
     @taking_out
@@ -452,7 +452,7 @@ class Verified:
             executor.run(routine, 1, tuple(arrays), call.kind, key)
         sent = [digest(np.array(digests, "S")) for digests in transport.sent]
         received = [np.array(digests, "S") for digests in transport.received]
-        self._require_intact(received, self.comm.alltoall(_digest_rows(sent), out="new"))
+        self._require_intact(received, self.comm.alltoall, sent)
         return executor.coding_s
 
     def _run_step(self, step: OnNode, x: Array, *_: Any) -> bool:
@@ -480,25 +480,29 @@ class Verified:
 
     def _exchange(self, rows: Array, digests: list[str]) -> None:
         self.comm.alltoall(rows)
-        self._require_intact(list(rows), self.comm.alltoall(_digest_rows(digests), out="new"))
+        self._require_intact(list(rows), self.comm.alltoall, digests)
 
     def _gather(self, x: Array, local_digest: str) -> None:
         self.comm.allgather(x)
         flat = x.reshape(-1)
         chunks = [flat[self.comm.chunk(x.size, rank)] for rank in range(self.size)]
-        self._require_intact(chunks, self._digests_of_all(local_digest))
+        self._require_intact(chunks, self.comm.allgather, [local_digest] * self.size)
 
-    def _digests_of_all(self, local_digest: str) -> Array:
-        return self.comm.allgather(_digest_rows([local_digest])[0], out="new")
-
-    def _require_intact(self, payloads: list[Array], expected: Array) -> None:
+    def _require_intact(
+        self, payloads: list[Array], exchange: Callable[[Array], object], digests: list[str]
+    ) -> None:
         """Raise SilentCorruption on all ranks if any received payload differs from its digest.
 
-        `payloads` and `expected` have one entry for each sender.
+        payloads: one from each sender.
+        exchange: the collective, in place, that brings each sender's digest from its `digests`.
         """
+        expected = _digest_rows(digests)
+        exchange(expected)
         actual = _digest_rows([digest(payload) for payload in payloads])
         damaged = (actual != expected).any(1)
-        if not self.comm.allreduce(np.array([damaged.any()]), "max", out="new")[0]:
+        is_any_damaged = np.array([damaged.any()])
+        self.comm.allreduce(is_any_damaged, "max")
+        if not is_any_damaged[0]:
             return
 
         senders_by_receiver = self.comm.allgather_object(np.flatnonzero(damaged).tolist())

@@ -44,7 +44,7 @@ def test_a_silent_rank_receives_its_own_data_from_all_ranks():
     silent = SilentRank(1, 3)
     for collective in (silent.allgather, silent.alltoall):
         x = np.arange(6.0).reshape(3, 2)
-        assert collective(x) is x
+        assert collective(x, out=x) is x
         assert x.tolist() == [[2.0, 3.0]] * 3
     rows = in_place(silent.alltoall, np.arange(6.0).reshape(3, 2))
     rows[1] += 1

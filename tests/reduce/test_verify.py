@@ -86,7 +86,9 @@ def test_a_verified_sum_is_the_sum(dtype, size, n, monkeypatch):
     for op, expected in (("sum", x.sum(0)), ("max", x.max(0))):
         for result in threads.run(
             size,
-            lambda comm, op=op: verify.Verified(comm).allreduce(x[comm.rank].astype(dtype), op),
+            lambda comm, op=op: in_place(
+                verify.Verified(comm).allreduce, x[comm.rank].astype(dtype), op
+            ),
         ):
             np.testing.assert_array_equal(result.astype(np.int64), expected)
 
@@ -283,11 +285,10 @@ def test_the_first_damaged_link_is_named_and_the_others_are_counted(senders, ran
     def program(comm):
         rows = np.zeros((4, 1))
 
-        def damaging(x, out=None):
-            result = Communicator.alltoall(comm, x, out)
+        def damaging(x):
+            Communicator.alltoall(comm, x)
             if x is rows and comm.rank in senders:
                 x[senders[comm.rank]] = 1
-            return result
 
         comm.alltoall = damaging
         with pytest.raises(SilentCorruption, match=f"rank 2 to rank 3 .* digest{more}$") as error:
@@ -306,7 +307,7 @@ def test_verified_collectives_return_their_results(library):
         assert verified.reduce_scatter(xp.asarray([1.0, 2.0])).tolist() == [2 + 2 * comm.rank]
         assert verified.broadcast(np.array([comm.rank])).tolist() == [0]
         for collective in (verified.alltoall, verified.allgather):
-            assert collective(np.full((2, 1), comm.rank)).tolist() == [[0], [1]]
+            assert in_place(collective, np.full((2, 1), comm.rank)).tolist() == [[0], [1]]
 
     threads.run(2, program)
 

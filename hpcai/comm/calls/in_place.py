@@ -80,6 +80,11 @@ def taking_out(method: Callable[..., None]) -> Callable[..., Any]:
 
     @functools.wraps(method)
     def call(comm: Any, x: Array, *arguments: Any, out: Any = None, **options: Any) -> Any:
+        if operands.is_immutable(x):  # the result would be lost
+            raise TypeError(
+                f"{method.__name__} of a reducer's collectives expected a writable array, got "
+                f'{type(x).__name__}; pass np.array([x]) with out="new"'
+            )
         if out is None or out is x:
             method(comm, x, *arguments, **options)
             return IN_PLACE if out is None else x

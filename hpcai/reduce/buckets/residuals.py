@@ -57,7 +57,8 @@ def spread(comm: Any, size: int, sources: Spans, targets: Spans) -> list[Residua
 
     Returns: this rank's sources of the elements that no rank has a target for.
     """
-    unit = comm.allreduce(max((span.divisor for span in sources), default=0), "max")
+    largest_divisor = np.array(max((span.divisor for span in sources), default=0))
+    unit = comm.allreduce(largest_divisor, "max", out="new").item()
     if not unit:
         return []
     bounds = [*range(0, size, WINDOW), size]

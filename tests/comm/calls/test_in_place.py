@@ -156,6 +156,7 @@ def test_every_call_with_out_takes_new():
         (lambda c: c.allreduce(np.ones(2), out="copy"), TypeError, 'array or "new" as out='),
         (lambda c: c.allreduce([1.0], out="new"), TypeError, "allreduce_object"),
         (lambda c: c.allreduce(np.ma.ones(2), out="new"), TypeError, "MaskedArray"),
+        (lambda c: Counting(c).allreduce(np.float32(1)), TypeError, "expected a writable array"),
         (lambda c: c.alltoall(np.ones(3), out="new"), ValueError, "row"),
         (lambda c: c.allgather(x := np.array(1.0), out=x), ValueError, "expected out= to be"),
     ],
