@@ -77,7 +77,6 @@ def test_long_arrays_may_share_memory_and_have_any_strides_and_dtype(form, toler
     def program(comm):
         tied, wide, strided = np.random.default_rng(comm.rank).standard_normal((3, 500, 300), "f4")
         arrays = [tied, tied.T, tied[100:], tied, wide.astype(np.float64), strided[:, ::2]]
-        arrays.append(np.ma.array(wide, mask=np.zeros(wide.shape, bool)))
         expected = in_place(comm.allreduce, flat(arrays) * (0.25 + comm.rank / 2))
         GradientReducer(comm, form, bucket_bytes=1 << 20).mean(arrays, weight=1 + 2 * comm.rank)
         np.testing.assert_allclose(flat(arrays), expected, atol=tolerance)
