@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from hpcai.comm.gpu.wire_tables import WireMean
 
 T = TypeVar("T")
-Value = TypeVar("Value", bound=Immutable)
+V = TypeVar("V", bound=Immutable)
 
 # torch.compile must not trace into calls that communicate; see common/eager.py.
 eager.methods()(Background)
@@ -506,8 +506,8 @@ class Communicator:
 
     @overload
     def allreduce(  # type: ignore[overload-overlap]
-        self, x: Value, op: Any = "sum", *, out: None = None, algorithm: str = "auto"
-    ) -> Value: ...
+        self, x: V, op: Any = "sum", *, out: None = None, algorithm: str = "auto"
+    ) -> V: ...
     @overload
     def allreduce(
         self, x: object, op: Any = "sum", *, out: None = None, algorithm: str = "auto"
@@ -807,7 +807,7 @@ class Communicator:
         return self.collective("broadcast", x, "", root, algorithm, out)
 
     @overload
-    def alltoall(self, x: Value, out: None = None) -> Value: ...  # type: ignore[overload-overlap]
+    def alltoall(self, x: V, out: None = None) -> V: ...  # type: ignore[overload-overlap]
     @overload
     def alltoall(self, x: object, out: None = None) -> InPlace: ...
     @overload

@@ -24,6 +24,9 @@ if TYPE_CHECKING:
     from hpcai.data.dataset import Dataset
     from hpcai.data.language.chat import ChatTemplate
 
+TRACE_MARK = "hpcai timeline"
+"""In a trace's picture, so that a later run can tell it from a user's picture of the same name."""
+
 
 def metrics_path(settings: TrainingSettings) -> Path:
     """Return the path of the metrics file."""
@@ -82,10 +85,8 @@ def require_writable(settings: TrainingSettings, dataset: Dataset) -> None:
         later = [("--run-dir", settings.folder / name) for name in (FILE, privacy.FILE)]
         require_distinct(named, [*model_files(settings), *later])
     if settings.plot and settings.trace_file:
-        from hpcai.train.reporting import trace
-
         picture = Path(settings.trace_file).with_suffix(".png")
-        require_own(picture, trace.MARK, "move it, or give another --trace-file")
+        require_own(picture, TRACE_MARK, "move it, or give another --trace-file")
 
 
 def _require_no_data(

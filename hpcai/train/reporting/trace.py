@@ -15,10 +15,7 @@ from hpcai.common.text import counted
 from hpcai.parallel import schedules
 from hpcai.parallel.schedules import TimedAction
 from hpcai.train.replica import Replica
-from hpcai.train.reporting import curve
-
-MARK = "hpcai timeline"
-"""In a picture's metadata, so that a later run can tell it from a user's of the same name."""
+from hpcai.train.reporting import curve, outputs
 
 COLORS = {"F": "tab:blue", "B": "tab:green", "I": "tab:cyan", "W": "tab:olive"}
 NAMES = {"F": "forward", "B": "backward", "I": "backward, input", "W": "backward, weights"}
@@ -128,7 +125,7 @@ def plot(path: Path, timelines: list[list[TimedAction]], title: str) -> None:
     )
     axes.set(xlabel="ms", ylabel="rank", yticks=range(len(timelines)))
     curve.set_title(axes, title)
-    figure.savefig(path, dpi=130, metadata={"Software": MARK})
+    figure.savefig(path, dpi=130, metadata={"Software": outputs.TRACE_MARK})
 
 
 def draw(axes: Any, timelines: list[list[TimedAction]], end: float) -> None:
