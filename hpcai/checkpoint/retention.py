@@ -39,6 +39,9 @@ SIGNALED = "signaled"
 requeue would cost one of the user's milestones.
 """
 
+KEEP = "keep"
+"""The key in a manifest's `meta` for how many checkpoints the run keeps. A resume inherits it."""
+
 
 class _Marks(NamedTuple):
     """What a complete checkpoint's manifest says about which checkpoints stay."""

@@ -41,7 +41,7 @@ from hpcai.run.progress_line import ProgressLine
 from hpcai.run.queue import signals
 from hpcai.run.queue.requeue import RequeueGuard
 from hpcai.run.saving import Saver
-from hpcai.run.settings import RunSettings, folder_of, validate
+from hpcai.run.settings import RunSettings, checkpoints_to_keep, folder_of, validate
 from hpcai.run.state import RunState
 
 T = TypeVar("T")
@@ -170,10 +170,14 @@ class Job:
         """
         if self.folder is None and not self.origin:
             return None
-        found = self.source.read(self.comm, lambda reader: (reader.step, read(reader)))
+        found = self.source.read(self.comm, lambda reader: (reader, read(reader)))
         if found is None:
             return None
-        step, result = found
+        reader, result = found
+        step = reader.step
+        if self.saver is not None:
+            keep = self.settings.keep_checkpoints
+            self.saver.retention.keep = checkpoints_to_keep(keep, reader.meta)
         self.has_resumed = True
         if self.folder is not None:
             # A run without a folder only evaluates, which says nothing of the job's progress.

@@ -30,7 +30,7 @@ from hpcai.run.loaders.epochs import Epochs
 from hpcai.run.loops import call_site, epoch_loop
 from hpcai.run.loops.loop_record import LoopRecord
 from hpcai.run.loops.program import LoopProgram
-from hpcai.run.settings import DEFAULT_MINUTES, RunSettings
+from hpcai.run.settings import DEFAULT_KEEP, DEFAULT_MINUTES, RunSettings
 from hpcai.run.sinks import Monitoring
 from hpcai.run.steps import StepFunction
 
@@ -54,7 +54,7 @@ class Run:
         checkpoint_dir: a folder or URL for the checkpoints, in place of run_dir/checkpoints.
         keep_checkpoints: how many of the newest checkpoints stay. With checkpoint_steps or within
             `epochs`, those of the default checkpoint_minutes do not count, and the next checkpoint
-            replaces them.
+            replaces them. Left out, it is as in the resumed run.
         signals: those on which the run writes a checkpoint and ends with exit code 85. Ctrl-C does
             so with code 130.
         metrics_file, metrics_textfile, metrics_port, tensorboard, sinks: as for `hpcai.fit`.
@@ -83,7 +83,7 @@ class Run:
         checkpoint_steps: int | None = None,
         checkpoint_minutes: float | None = DEFAULT_MINUTES,
         checkpoint_dir: str | Path | None = None,
-        keep_checkpoints: int = 2,
+        keep_checkpoints: int = DEFAULT_KEEP,
         signals: Sequence[str] = ("USR1", "TERM"),
         metrics_file: str | Path | None = None,
         metrics_textfile: str | Path | None = None,

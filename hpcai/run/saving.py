@@ -28,7 +28,7 @@ from typing import Any
 from hpcai.checkpoint import naming
 from hpcai.checkpoint.contents import Manifest, Shard
 from hpcai.checkpoint.image import ShardImage, written_shards
-from hpcai.checkpoint.retention import Retention, try_or_warn
+from hpcai.checkpoint.retention import KEEP, Retention, try_or_warn
 from hpcai.checkpoint.storage import Store
 from hpcai.checkpoint.worker import WriterThread, WriteTask
 from hpcai.checkpoint.writer import CheckpointWriter
@@ -151,9 +151,10 @@ class Saver:
         if self.comm.rank == 0:
             self.retention.note_begin(step)
         capture = state.capture(step)
-        self._manifest = capture.manifest
+        meta = capture.manifest.meta | {KEEP: self.retention.keep}
         if mark:
-            self._manifest = self._manifest._replace(meta=self._manifest.meta | {mark: True})
+            meta[mark] = True
+        self._manifest = capture.manifest._replace(meta=meta)
         self._is_sparse = capture.sparse
         self._prepare(capture)
         if self._writer.in_pieces:

@@ -9,7 +9,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpcai.checkpoint import naming
+from hpcai.checkpoint.retention import KEEP
 from hpcai.common.arguments import integer, number, one_of, require
+from hpcai.common.option_migration import migrated_options
 from hpcai.common.text import short_repr
 from hpcai.errors import UsageError
 from hpcai.monitor.event import require_sinks
@@ -30,6 +32,21 @@ class DefaultMinutes(float):
 DEFAULT_MINUTES = DefaultMinutes(10)
 
 
+class DefaultKeep(int):
+    """The type of the default keep_checkpoints, which tells it from an explicit 2."""
+
+
+DEFAULT_KEEP = DefaultKeep(2)
+
+
+def checkpoints_to_keep(keep: int, resumed_meta: dict[str, Any]) -> int:
+    """Return the user's `keep`, else that of the resumed run, whose checkpoints must stay."""
+    if not isinstance(keep, DefaultKeep):
+        return keep
+    options = migrated_options((resumed_meta.get("provenance") or {}).get("options", {}))
+    return int(resumed_meta.get(KEEP) or options.get("keep_checkpoints") or keep)
+
+
 class RunSettings(NamedTuple):
     """The arguments of `Run`, which documents them."""
 
@@ -38,7 +55,7 @@ class RunSettings(NamedTuple):
     checkpoint_steps: int | None = None
     checkpoint_minutes: float | None = None
     checkpoint_dir: str | Path | None = None
-    keep_checkpoints: int = 2
+    keep_checkpoints: int = DEFAULT_KEEP
     signals: Sequence[str] = ("USR1", "TERM")
     monitoring: Monitoring = Monitoring()
     as_command: bool = False
@@ -90,7 +107,8 @@ def validate(settings: RunSettings) -> RunSettings:
     # `number` accepts only plain floats, and would refuse the default's subclass.
     if not isinstance(settings.checkpoint_minutes, DefaultMinutes | None):
         require(checkpoint_minutes=(settings.checkpoint_minutes, number(above=0)))
-    require(keep_checkpoints=(settings.keep_checkpoints, integer(min=1)))
+    if not isinstance(settings.keep_checkpoints, DefaultKeep):
+        require(keep_checkpoints=(settings.keep_checkpoints, integer(min=1)))
     _check_monitoring(settings.monitoring)
     return settings._replace(signals=_signal_names(settings.signals))
 

@@ -7,7 +7,9 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.errors import CheckpointError, UsageError
+from hpcai.comm import threads
+from hpcai.errors import CheckpointError, DataError, UsageError
+from hpcai.run.settings import DEFAULT_KEEP, checkpoints_to_keep
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
@@ -72,6 +74,50 @@ def test_a_resume_keeps_the_best_checkpoint_without_being_told_again():
     best = digits("run", 2, keep_best="test_loss", **options).best
     assert digits("run", 4, lr=1000, **options).best == best
     assert hpcai.load(best["checkpoint"]).step == 2
+
+
+@pytest.mark.parametrize("again, kept", [({}, 4), ({"keep_checkpoints": 2}, 2)])
+def test_only_the_users_option_keeps_fewer_checkpoints(again, kept):
+    digits("run", 3, checkpoint_steps=1, keep_checkpoints=4)
+    for steps in (4, 5):
+        resumed = digits("run", steps, checkpoint_steps=1, **again)
+    assert resumed.options.keep_checkpoints == kept
+    assert len(list(Path("run/checkpoints").glob("step-*"))) == kept
+
+
+@pytest.mark.parametrize("again, kept", [({}, 4), ({"keep_checkpoints": 2}, 2)])
+def test_only_the_users_argument_keeps_fewer_checkpoints_of_a_run(again, kept):
+    for steps, options in ((3, {"keep_checkpoints": 4}), (4, again), (5, {})):
+        with hpcai.Run("run", threads.alone(), checkpoint_steps=1, **options) as run:
+            run.track(w=np.zeros(2))
+            list(run.steps(steps))
+    assert len(list(Path("run/checkpoints").glob("step-*"))) == kept
+
+
+def test_a_stored_run_keeps_as_many_checkpoints_as_its_options_say():
+    assert checkpoints_to_keep(DEFAULT_KEEP, {"provenance": {"options": {"keep": 7}}}) == 7
+
+
+def test_predictions_take_a_tables_columns_only_by_name():
+    x = np.random.default_rng(0).normal(5, 1, size=(40, 2)).astype(np.float32)
+    columns = {"a": x[:, 0], "b": x[:, 1]}
+    np.savetxt("t.csv", np.column_stack([x, x.argmax(1)]), "%g", ",", header="a,b,y", comments="")
+    trained = hpcai.fit("softmax", "t.csv", label_column="y", steps=1, run_dir="run")
+    with pytest.raises(DataError, match="give a DataFrame or a dict of columns$"):
+        hpcai.predictions("run", x)
+    predicted = hpcai.predictions("run", columns).columns["prediction"]
+    np.testing.assert_equal(predicted, trained.predict(columns))
+
+
+def test_the_default_context_cuts_no_conversation_from_scratch():
+    pytest.importorskip("jinja2")
+    pairs = [{"prompt": f"{i}", "completion": "a" * 5 * i} for i in range(1, 30)]
+    Path("chat.jsonl").write_text("\n".join(map(json.dumps, pairs)))
+    options = GPT | {"data": "chat:chat.jsonl", "context": None, "resume": "auto"}
+    with pytest.raises(UsageError, match="cut short; pass a larger --context, .* --context 128"):
+        hpcai.fit(**options)
+    hpcai.fit(**options | {"context": 128})
+    hpcai.fit(**options | {"steps": 2})
 
 
 def test_the_default_context_cuts_no_conversation():

@@ -324,6 +324,11 @@ def _open_in_memory(data: Any, restored: Restored, selection: RowSelection) -> P
         frame = as_frame(x)
         if is_frame(frame):
             return _open_frame(frame, y, restored, selection)
+        # Nothing tells an array of raw columns from one of standardized features.
+        raise DataError(
+            "data: expected the table's columns by name, got numbers without names; give a "
+            "DataFrame or a dict of columns"
+        )
     _require_no_table_options(selection)
     named = {"x": as_samples("data", x, restored.encoding)}
     if y is not None:

@@ -332,7 +332,8 @@ def check(options: Options) -> None:
     """Raise UsageError for options that do not work together, on whatever mesh."""
     _check_reducers(options)
     _check_signals(options)
-    automatic = FINE_TUNING if fine_tunes(options) else SMALL_TABLE | FIELDS
+    is_like_fine_tuning = fine_tunes(options) or is_chat(options.data)
+    automatic = FINE_TUNING if is_like_fine_tuning else SMALL_TABLE | FIELDS
     for name in options.auto_options or ():
         if name not in automatic:
             raise UsageError(f"--auto-options: expected some of {', '.join(automatic)}, got {name}")

@@ -81,6 +81,8 @@ def _auto_options(options: Options, model: str, given: Collection[str]) -> tuple
         if not may_accumulate(options):
             excluded |= {"clip_norm", "micro_batches"}
         return tuple(name for name in FINE_TUNING if name not in excluded)
+    if sources.is_chat(options.data):  # a default context must not cut conversations
+        return () if "context" in given else ("context",)
     if model not in ("mlp", "softmax"):
         return ()
     may_be_table = sources.form_of(options.data) == "table" or own_name.is_own(options.data)

@@ -22,7 +22,7 @@ from hpcai.data.options import SMALL_TABLE_ROWS
 from hpcai.data.sources import SOURCES, kinds, names_with_form, names_with_option
 from hpcai.nn.table import MODELS
 from hpcai.optim.optimizers import OPTIMIZERS
-from hpcai.run.settings import DEFAULT_MINUTES
+from hpcai.run.settings import DEFAULT_KEEP, DEFAULT_MINUTES
 from hpcai.strategies import named as strategies
 from hpcai.train.options.readers import (
     MAX_F32,
@@ -894,7 +894,9 @@ class Options:
         metavar="METRIC",
     )
     keep_checkpoints: int = _checkpoints(
-        2, "how many of the newest checkpoints to keep", integer(min=1)
+        DEFAULT_KEEP,
+        "how many of the newest checkpoints to keep; a resume inherits it",
+        integer(min=1),
     )
     signals: tuple[str, ...] = _checkpoints(
         ("USR1", "TERM"),

@@ -38,6 +38,7 @@ FREE = (
     "private",
     "data_dir",
     "task",
+    "test_fraction",
     "tokenizer",
     "auto_options",
     "batch",

@@ -47,6 +47,31 @@ def require_mesh(settings: TrainingSettings) -> None:
         schedules.plan(settings.pipeline_schedule, axes.pp, settings.micro_batches, chunks)
 
 
+def require_public_test_text(settings: TrainingSettings) -> None:
+    """Raise UsageError unless the user of a new private run has said which text is public."""
+    is_private_text = settings.private and settings.data.startswith("text:")
+    if is_private_text and not (settings.test_fraction or settings.origins.readable_resumed_meta()):
+        raise UsageError(
+            "--private: expected --test-fraction for a text, since the end of the file is for "
+            "testing and is not protected. End the file with public text, and pass that text's "
+            "share of the bytes or less, such as --test-fraction 0.1"
+        )
+
+
+def require_whole_conversations(settings: TrainingSettings, dataset: Dataset) -> None:
+    """Raise UsageError if the default context of a new run cuts conversations."""
+    if "context" not in (settings.auto_options or ()):
+        return
+    from hpcai.data.language import conversations
+
+    cuts = [warning for warning in dataset.warnings if conversations.TOO_LONG in warning]
+    if cuts and not settings.origins.readable_resumed_meta():
+        raise UsageError(
+            f"with the default context, {cuts[0]}; pass a larger --context, or to accept the loss, "
+            f"--context {settings.context}"
+        )
+
+
 def require_data(settings: TrainingSettings, dataset: Dataset) -> None:
     """Raise UsageError or CheckpointError for options that cannot work with these data."""
     if settings.dtype == "f16":

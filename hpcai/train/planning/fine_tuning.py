@@ -15,7 +15,7 @@ from hpcai.common.integers import round_up
 from hpcai.data import sources
 from hpcai.data.dataset import Dataset
 from hpcai.data.language import conversations
-from hpcai.errors import CheckpointError, DataError, UsageError
+from hpcai.errors import CheckpointError, DataError
 from hpcai.nn.table import LANGUAGE
 from hpcai.train.options.compatibility import fine_tunes
 from hpcai.train.options.options import FINE_TUNING, LORA_LR
@@ -105,8 +105,6 @@ def defaults(settings: TrainingSettings, dataset: Dataset | None = None) -> dict
         # A resumed run whose --weights are gone has its other defaults from the checkpoint.
         is_resumed = settings.model in LANGUAGE and settings.auto_options == ("micro_batches",)
         return _micro_batches(settings) if is_resumed else {}
-    if dataset is not None and "context" in (settings.auto_options or ()):
-        _require_whole_conversations(settings, dataset)
     known = FINE_TUNING | {"context": settings.context}
     values: dict[str, Any] = {name: known[name] for name in settings.auto_options or ()}
     axes = settings.axes
@@ -129,16 +127,6 @@ def defaults(settings: TrainingSettings, dataset: Dataset | None = None) -> dict
         steps = settings.replace(**values, train_samples=dataset.train_samples).total_steps
         values["lr_warmup_steps"] = min(values["lr_warmup_steps"], int(WARMUP_FRACTION * steps))
     return values
-
-
-def _require_whole_conversations(settings: TrainingSettings, dataset: Dataset) -> None:
-    """Raise UsageError if the default context of a new run cuts conversations."""
-    cuts = [warning for warning in dataset.warnings if conversations.TOO_LONG in warning]
-    if cuts and not settings.origins.readable_resumed_meta():
-        raise UsageError(
-            f"with the default context, {cuts[0]}; pass a larger --context, or to accept the loss, "
-            f"--context {settings.context}"
-        )
 
 
 def _micro_batches(settings: TrainingSettings) -> dict[str, Any]:

@@ -17,6 +17,7 @@ from hpcai.data.dataset import Dataset
 from hpcai.data.language.token_store import TokenStore
 from hpcai.errors import UsageError
 from hpcai.nn.table import LANGUAGE
+from hpcai.run.settings import checkpoints_to_keep
 from hpcai.train.builders import class_weights, device
 from hpcai.train.optional import callbacks
 from hpcai.train.options import compatibility
@@ -60,6 +61,9 @@ def finalize(settings: TrainingSettings, dataset: Dataset, comm: Communicator) -
     settings = with_kept_zeros(settings, comm)
     if settings.keep_best is None:  # a resumed run would remove its best checkpoint
         settings = settings.replace(keep_best=comm.on_root(lambda: _kept_metric(settings)))
+    resumed_meta = settings.origins.readable_resumed_meta
+    keep = comm.on_root(lambda: checkpoints_to_keep(settings.keep_checkpoints, resumed_meta()))
+    settings = settings.replace(keep_checkpoints=keep)
     memory_check.require(settings, dataset, comm)
     if settings.weights:
         from hpcai.train.checkpoints import source_model
@@ -189,6 +193,7 @@ def _defaults(settings: TrainingSettings, dataset: Dataset) -> dict[str, Any]:
 
 def _check_without_data(settings: TrainingSettings) -> None:
     checks.require_ranks(settings)
+    checks.require_public_test_text(settings)
     if settings.plot:
         plots.require_matplotlib()
 
@@ -200,6 +205,7 @@ def prepare(settings: TrainingSettings, opened: Dataset | None = None) -> Datase
     """
     _check_without_data(settings)
     dataset = opened or load_local(settings)
+    checks.require_whole_conversations(settings, dataset)
     of_channels = field_defaults.channel_warning(settings, dataset)  # while the model is open
     settings = settings.replace(**_defaults(settings, dataset))
     checks.require_data(settings, dataset)

@@ -23,6 +23,8 @@ def text(folder):
 def tiny(model, folder):
     shape = {name: value for name, value in TINY.items() if name in MODELS[model].options}
     data = (*np.random.default_rng(0).normal(size=(4, 8, 8, 8)),) if model == "fcn" else "digits"
+    if model in LANGUAGE:
+        shape["test_fraction"] = 0.1
     return shape | {
         "model": model,
         "data": text(folder) if model in LANGUAGE else data,

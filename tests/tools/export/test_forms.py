@@ -62,7 +62,12 @@ def test_a_state_dict_of_ones_own_model_is_not_transposed(tmp_path):
 
 def test_private_steps_go_into_a_folder_and_come_back(command, tmp_path):
     path, _ = trained(
-        tmp_path, "gpt", text(tmp_path), **GPT, private="noise_multiplier=1,delta=1e-5"
+        tmp_path,
+        "gpt",
+        text(tmp_path),
+        **GPT,
+        private="noise_multiplier=1,delta=1e-5",
+        test_fraction=0.1,
     )
     spent = privacy.spent(finding.newest(path))
     assert [start["steps"] for start in spent] == [3]

@@ -9,10 +9,12 @@ import hpcai
 from hpcai.data.dataset import take
 from hpcai.data.language import text
 from hpcai.data.options import DataOptions
-from hpcai.errors import DataError
+from hpcai.errors import DataError, UsageError
 from hpcai.train.optional.private import data
 from hpcai.train.options import parser
+from hpcai.train.planning import checks
 from hpcai.train.settings import TrainingSettings
+from tests.support.train.models import tiny
 
 WORDS = ["?", "a", "b", "c", "d", "healthy", "very", "ill", "é"]
 LINE = "a b c d\n"
@@ -22,9 +24,11 @@ def encode(words):
     return tuple(WORDS.index(word) if word in WORDS else 0 for word in words.split())
 
 
-def load(folder, content):
+def load(folder, content, **more):
     (folder / "text.txt").write_text(content)
-    options = parser.from_values({"model": "gpt", "data": f"text:{folder}/text.txt", "context": 4})
+    options = parser.from_values(
+        {"model": "gpt", "data": f"text:{folder}/text.txt", "context": 4} | more
+    )
     return data.load(
         TrainingSettings.of(options),
         DataOptions(context=4, tokens=text.BYTES._replace(encode=encode, size=len(WORDS))),
@@ -60,10 +64,29 @@ def test_a_span_with_few_tokens_fills_its_window_from_itself(tmp_path):
     assert dataset.x_train[:2].tolist() == [[6, 7, 6, 7, 6], [0] * 5]
 
 
+def test_the_test_fraction_parts_secret_and_public_text(tmp_path):
+    dataset = load(tmp_path, "ill ill " * 95 + LINE * 5, test_fraction=0.05)
+    assert dataset.x_test.tolist() == list(encode(LINE * 5))
+    assert dataset.train_samples == 94
+    assert set(dataset.x_train.flat) <= set(encode("ill ?"))
+
+
+def test_only_the_user_makes_text_public(tmp_path, clean_environment, monkeypatch):
+    pytest.importorskip("dp_accounting")
+    options = tiny("gpt", tmp_path) | {"private": "noise_multiplier=1,delta=1e-5"}
+    options |= {"run_dir": tmp_path / "run", "resume": "auto", "test_fraction": None}
+    with pytest.raises(UsageError, match="expected --test-fraction for a text"):
+        hpcai.fit(**options)
+    with monkeypatch.context() as patch:  # stores a run that has no test fraction
+        patch.setattr(checks, "require_public_test_text", lambda settings: None)
+        hpcai.fit(**options)
+    assert hpcai.fit(**options | {"steps": 3}).summary["privacy"]["steps"] == 3
+
+
 def test_a_text_without_a_span_is_refused(tmp_path):
     dataset = load(tmp_path, LINE * 100)
     with pytest.raises(DataError, match="expected 16 bytes of training text at least, got 15"):
-        data._plan_windows(dataset, np.zeros(16, np.uint8), text.BYTES)
+        data._plan_windows(dataset, np.zeros(16, np.uint8), text.BYTES, None)
 
 
 @pytest.mark.slow
@@ -88,6 +111,7 @@ def test_a_private_run_with_a_tokenizer_trains_and_resumes(tmp_path, clean_envir
     options |= {
         "tokenizer": tmp_path / "tokenizer.json",
         "private": "noise_multiplier=0.5,delta=1e-5",
+        "test_fraction": 0.1,
     }
 
     def fit(**more):

@@ -54,6 +54,7 @@ def test_a_pretrained_model_trains_also_with_a_shorter_context(tmp_path, model, 
     assert export([str(tmp_path / "base"), "--to", "hf", "--output", str(tmp_path / "folder")]) == 0
     options = {
         "data": text(tmp_path),
+        "test_fraction": 0.1,
         "weights": str(tmp_path / source),
         "batch": 4,
         "steps": 2,

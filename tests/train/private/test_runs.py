@@ -141,6 +141,7 @@ def test_nothing_but_the_clipped_gradients_depends_on_the_training_samples(
                 "width": 8,
                 "heads": 1,
                 "context": 8,
+                "test_fraction": 0.1,
                 "sample_bytes": 9,
             }
         seeded()

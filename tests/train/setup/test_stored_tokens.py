@@ -87,6 +87,7 @@ def test_only_a_run_that_trains_replaces_the_tokens(tmp_path):
 def test_a_private_run_stores_nothing_and_has_the_same_windows_on_any_ranks(monkeypatch):
     pytest.importorskip("dp_accounting")
     private = {"data": "text:chat.jsonl", "private": "noise_multiplier=1,delta=1e-5"}
+    private |= {"test_fraction": 0.1}
     fit(2, **private)
     assert not stored()
     options = parser.from_values(OPTIONS | private)

@@ -198,7 +198,7 @@ def announce(training: Training) -> None:
     if dataset.context:
         singular = dataset.unit[:-1]  # drops the plural's s
         unit = f"windows of {counted(dataset.context, singular)}"
-        unprotected = "the last tenth of the text, which is for testing"
+        unprotected = "the end of the text, which is for testing"
     else:
         unit = "training samples"
         unprotected = "the test samples"

@@ -66,10 +66,15 @@ def load_text(settings: TrainingSettings, data_options: DataOptions, ranks: Work
     folder = Path(settings.data_dir) if settings.data_dir else None
     path = on_root(lambda: sources.files(settings.data, folder)[0])
     tokens = data_options.tokens
-    whole: Any = tokenizing.run(lambda: text.plan(path, data_options.context, tokens), ranks)
+    public = settings.test_fraction
+    whole: Any = tokenizing.run(
+        lambda: text.plan(path, data_options.context, tokens, public), ranks
+    )
     dataset = on_root(lambda: validation.split(whole, data_options.validation))
     if ranks.broadcast_object(tokens is not text.BYTES):
-        dataset = tokenizing.run(lambda: _plan_windows(dataset, text.content(path), tokens), ranks)
+        dataset = tokenizing.run(
+            lambda: _plan_windows(dataset, text.content(path), tokens, public), ranks
+        )
     return on_root(lambda: _with_public_fingerprint(dataset))
 
 
@@ -82,7 +87,9 @@ def _with_public_fingerprint(dataset: Dataset) -> Dataset:
     return dataset._replace(contents=counts)
 
 
-def _plan_windows(dataset: Dataset, content: Array, tokens: text.Tokens) -> text.TokenizingPlan:
+def _plan_windows(
+    dataset: Dataset, content: Array, tokens: text.Tokens, test_fraction: float | None
+) -> text.TokenizingPlan:
     """Plan the text data set with each training window tokenized from its own span of bytes.
 
     A span begins every `stride` bytes, the mean length of a window in the public test part. It has
@@ -90,7 +97,7 @@ def _plan_windows(dataset: Dataset, content: Array, tokens: text.Tokens) -> text
     Raises: DataError if the text has no span.
     """
     stride = max(1, round(dataset.context * dataset.bytes_a_token))
-    train_bytes = len(content) - len(content) // 10  # the last tenth is for testing
+    train_bytes = text.first_test_byte(content, text.BYTES, test_fraction)
     starts = range(0, train_bytes - 2 * stride + 1, stride)
     if not starts:
         raise DataError(
