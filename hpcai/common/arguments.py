@@ -228,7 +228,7 @@ def _as_text(value: Any, number_types: tuple[type, ...]) -> str:
     """Return a string without surrounding spaces, or the digits of a number of these types."""
     if isinstance(value, str):
         return value.strip(" ")
-    return repr(value) if type(value) in number_types else ""
+    return repr(value) if isinstance(value, number_types) else ""
 
 
 def number(

@@ -104,11 +104,9 @@ def validate(settings: RunSettings) -> RunSettings:
     """
     if settings.checkpoint_steps is not None:
         require(checkpoint_steps=(settings.checkpoint_steps, integer(min=1)))
-    # `number` accepts only plain floats, and would refuse the default's subclass.
-    if not isinstance(settings.checkpoint_minutes, DefaultMinutes | None):
+    if settings.checkpoint_minutes is not None:
         require(checkpoint_minutes=(settings.checkpoint_minutes, number(above=0)))
-    if not isinstance(settings.keep_checkpoints, DefaultKeep):
-        require(keep_checkpoints=(settings.keep_checkpoints, integer(min=1)))
+    require(keep_checkpoints=(settings.keep_checkpoints, integer(min=1)))
     _check_monitoring(settings.monitoring)
     return settings._replace(signals=_signal_names(settings.signals))
 
