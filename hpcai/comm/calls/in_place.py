@@ -19,7 +19,7 @@ from hpcai.common.xp import Array, namespace
 ADVICE = (
     "allreduce, allgather and alltoall overwrite their array and do not return it. For a new array "
     'and an unchanged input, as in mpi4py, pass out="new". To work in place, make the call a '
-    "statement, and then use the array"
+    "statement, and then use the array. To concatenate each rank's rows, call allgatherv(rows)"
 )
 
 _OPERATORS = ("add", "sub", "mul", "matmul", "truediv", "floordiv", "mod", "pow", "and", "or")
@@ -28,9 +28,12 @@ _USES = (
     *(f"r{name}" for name in _OPERATORS),
     *("eq", "ne", "lt", "le", "gt", "ge", "hash"),
     *("bool", "int", "float", "index", "str", "format", "array", "dlpack", "reduce_ex"),
-    *("len", "iter", "getitem", "setitem", "setattr"),
+    *("len", "getitem", "setitem", "setattr"),
 )
-"""The special methods that raise. Python refuses the rarer ones itself, and prints the type."""
+"""The special methods that raise. Python refuses the rarer ones itself, and prints the type.
+
+Iteration fails in `__getitem__`, since `np.concatenate` would replace the message of `__iter__`.
+"""
 
 
 class JaxArray(Protocol):

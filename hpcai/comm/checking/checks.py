@@ -101,13 +101,13 @@ Key = tuple[int, ...]
 """A call encoded as the numbers that FIELDS names."""
 
 OBJECT_CALLS = {
-    "allreduce": "allreduce_object",
-    "reduce": "allreduce_object",
+    "allreduce": "allreduce_object(value, combine)",
+    "reduce": "allreduce_object(value, combine)",
     "broadcast": "broadcast_object",
     "allgather": "allgather_object",
     "allgatherv": "allgather_object",
     "gather": "gather_object",
-    "scatter": "broadcast_object",
+    "scatter": "broadcast_object(values)[comm.rank]",
 }
 """The nearest call on Python values, for advice."""
 

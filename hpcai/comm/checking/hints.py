@@ -50,8 +50,8 @@ MPI4PY_NAMES = {
 """What to write for each method of mpi4py's communicators."""
 
 OWN_ROWS_ADVICE = (
-    "allgather(x) works in place on the full array; to gather each rank's own rows, call "
-    'allgatherv(rows) or allgather(rows, out="new")'
+    "allgather needs one shape on all ranks; to concatenate each rank's own rows, call "
+    "allgatherv(rows)"
 )
 
 

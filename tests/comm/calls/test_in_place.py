@@ -20,7 +20,7 @@ WRAPPERS = {"plain": lambda comm: comm, "verified": Verified, "a reducer's": Cou
 BUILTINS = (bool, len, list, int, float, complex, str, print, hash, abs, round, max)
 FUNCTIONS = (
     *(math.isnan, operator.neg, copy.copy, pickle.dumps, json.dumps),
-    *(np.asarray, np.mean, np.isfinite, np.shape, np.from_dlpack),
+    *(np.asarray, np.mean, np.isfinite, np.shape, np.concatenate, np.from_dlpack),
 )
 USES = {
     "attribute": lambda value: value.sum(),
