@@ -370,6 +370,15 @@ def test_a_table_is_small_up_to_10000_rows(rows, hidden):
     assert train(1, parser.parse(command.split()))["options"]["hidden"] == hidden
 
 
+def test_patience_overrides_only_its_own_default(homes):
+    homes["price"] = np.random.default_rng(1).normal(size=ROWS)
+    homes.to_csv("t.csv", index=False)
+    command = "--data t.csv --label-column price --impute mean --run-dir run --patience 1"
+    options = train(1, parser.parse(command.split()))["options"]
+    assert (options["patience"], options["epochs"], options["validation"]) == (1, 500, 0.1)
+    assert options["weight_decay"] == 0.052
+
+
 def test_a_small_table_gets_other_defaults_and_resumes_with_them(homes, capsys):
     homes["price"] = np.random.default_rng(1).normal(size=ROWS)
     homes.to_csv("t.csv", index=False)

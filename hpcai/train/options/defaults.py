@@ -90,7 +90,7 @@ def _auto_options(options: Options, model: str, given: Collection[str]) -> tuple
         return ()
     if model != "mlp":
         excluded.add("hidden")
-    if excluded & {"epochs", "steps", "patience"}:  # the user decides when the run ends
+    if excluded & {"epochs", "steps"}:  # the user decides when the run ends
         excluded |= {"validation", "patience", "epochs", "weight_decay"}
     if options.optimizer != "adam" or options.loss_reduction != "mean":
         excluded.add("weight_decay")
