@@ -113,7 +113,10 @@ def _tables_at(path: Path, like: dict[str, Any] | None) -> tuple[dict[str, list[
         found, warnings = files_by_split(str(path), endings, listing_like(like))
         if found:
             return {split: [*map(Path, paths)] for split, paths in found.items()}, warnings
-    raise DataError(f"{path}: expected a table or a folder of tables, got a folder without any")
+    raise DataError(
+        f"{path}: expected a table or a folder of tables, got a folder without any; for files with "
+        "another ending or none, give a pattern such as 'csv:FOLDER/COLVAR*'"
+    )
 
 
 def _read_npz(path: Path) -> Any:

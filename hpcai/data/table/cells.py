@@ -22,6 +22,7 @@ import pyarrow.compute as pc
 from hpcai.common.xp import Array
 from hpcai.data.encoding.preprocessing import is_number, parse_integer
 from hpcai.data.table.indices import MIN_FILL_VALUE
+from hpcai.data.table.names import AROUND_NAME, bare_name
 
 Cells = Any
 """The cells of one column: an Arrow array of any type."""
@@ -270,18 +271,26 @@ def equals(cells: Cells, text: str) -> Array:
     return _to_mask(pc.equal(as_strings(cells), text))
 
 
-def is_among(cells: Cells, words: Sequence[str]) -> Array:
-    """Return, for each cell, whether it is one of these words, apart from spaces around it."""
-    return _to_mask(pc.is_in(_trimmed(cells), pa.array(words, pa.string())))
+def is_among(cells: Cells, names: Sequence[str]) -> Array:
+    """Return, for each cell, whether it is one of these column names, apart from case and units."""
+    bare = pc.utf8_lower(_trimmed(cells))
+    if any(_may_contain(bare, mark) for mark in ":(["):  # much faster than the pattern
+        bare = pc.replace_substring_regex(bare, AROUND_NAME, r"\1")
+    return _to_mask(pc.is_in(bare, pa.array(map(bare_name, names), pa.string())))
 
 
 def has_comma(texts: Cells) -> bool:
-    """Return whether a comma may occur in some strings.
+    """Return whether a comma may occur in some strings."""
+    return _may_contain(texts, ",")
+
+
+def _may_contain(texts: Cells, mark: str) -> bool:
+    """Return whether an ASCII character may occur in some strings.
 
     This scans their entire buffer, which may include other strings.
     """
     _validity, _offsets, content = texts.buffers()
-    return content is not None and bool((np.frombuffer(content, np.uint8) == ord(",")).any())
+    return content is not None and bool((np.frombuffer(content, np.uint8) == ord(mark)).any())
 
 
 def matches(cells: Cells, pattern: str) -> Array:

@@ -74,6 +74,7 @@ _XVG_NAME = re.compile(
 )
 # The surest first. A unit in brackets belongs to the name before it.
 _BETWEEN_NAMES = (r"\s*[,;|\t]\s*", r"\s\s+", r"\s++(?![\[(])")
+_BETWEEN_WORDS = r"[\s,;|]++(?![\[(])"
 # A number, a date, or the stars of an overflow in Fortran.
 _MEASUREMENT = re.compile(r"[-+.,:/*\s\d]+([eEdDqQ][-+]?\d+\s*)?")
 
@@ -313,7 +314,7 @@ def _uncomment_header(
 
 
 def _names_in_comment(line: str, separator: str) -> tuple[str, ...]:
-    """Return the words of a comment as column names. separator: one of _BETWEEN_NAMES."""
+    """Return the words of a comment as column names. separator: a regular expression."""
     text = _BEFORE_NAMES.sub("", line).replace('"', "")
     return tuple(re.split(separator, text.strip()))
 
@@ -603,7 +604,7 @@ def _require_same_names(table: TextTable, block: _TextBlock) -> None:
             if any(names) and fields != names:
                 raise layout.second_header_error(place, fields, names)
             continue
-        for separator in _BETWEEN_NAMES:
+        for separator in (*_BETWEEN_NAMES, _BETWEEN_WORDS):
             words = _names_in_comment(line, separator)
             if is_other_header(words, bare_names):
                 raise layout.second_header_error(place, words, names)

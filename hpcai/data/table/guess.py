@@ -16,7 +16,7 @@ from hpcai.common.xp import Array
 from hpcai.data.encoding.preprocessing import FEW_CLASSES, MAX_EXACT
 from hpcai.data.options import ADVICE, DataOptions
 from hpcai.data.table import cells
-from hpcai.data.table.cells import Cells, CodedTexts, Notation, ParsedCells, quote_cell
+from hpcai.data.table.cells import Cells, CodedTexts, Notation, quote_cell
 from hpcai.data.table.indices import ROW_NAME
 from hpcai.data.table.layout import TOTAL
 from hpcai.errors import DataError
@@ -46,7 +46,8 @@ class Problem(NamedTuple):
     Attributes:
         text: the reason, with its remedy.
         row: the row that shows it; -1 for none.
-        options: (flag, value) pairs with which the table is read; None if no option helps.
+        options: (flag, value) pairs with which the table is read; None if no option helps, or if
+            only the user can choose among those that the text names.
     """
 
     column: str
@@ -205,7 +206,7 @@ def decimal_problem(name: str, mark: DecimalMark) -> Problem | None:
         f"the file, and give --decimal . if it is {point:.12g}, or --decimal , if it is "
         f"{comma:.12g}"
     )
-    return Problem(name, text, options=(("--decimal", mark.mark),))
+    return Problem(name, text)
 
 
 class NumberCells(NamedTuple):
@@ -313,8 +314,13 @@ def as_date(
     ambiguous_rows = np.flatnonzero(np.nan_to_num(by_order["dmy"].values - by_order["mdy"].values))
     is_tie = failures["dmy"] == failures["mdy"]
     if best and not notation.order and is_tie and len(ambiguous_rows):
-        problem = _date_order_problem(name, column, by_order, int(ambiguous_rows[0]))
-        return guess._replace(is_settled=False, problem=problem)
+        row = int(ambiguous_rows[0])
+        text = (
+            f"the date {quote_cell(cells.cell_at(column, row))} may begin with the day or the "
+            f"month; check the file, and add {quoted(f'{name}=date:dmy')} to --columns for day "
+            f"first, or {quoted(f'{name}=date:mdy')} for month first"
+        )
+        return guess._replace(is_settled=False, problem=Problem(name, text, row))
     has_late_years = np.fmax.reduce(values, initial=0) > _YEAR_2040_S
     if has_late_years and not required and not cells.matches(column, r"\d{4}").any():
         row = int(np.nanargmax(values))
@@ -343,24 +349,6 @@ def _with_zone(name: str, column: Cells, date: Guess, zones: CodedTexts, rows: A
         "write an offset such as +09:00 in all times of the column or in none, as in any checkpoint"
     )
     return date._replace(is_settled=False, problem=Problem(name, text, row))
-
-
-def _date_order_problem(
-    name: str, column: Cells, by_order: Mapping[str, ParsedCells], row: int
-) -> Problem:
-    """Return the problem of dates that parse in both orders, and suggest the likelier order."""
-
-    def total_jump(order: str) -> float:
-        days = cells.date_part(by_order[order].values, "days")
-        return float(np.nansum(np.abs(np.diff(days))))
-
-    # The dates of a series lie closer together in the right order, except in series of months.
-    likely = min(("dmy", "mdy"), key=total_jump)
-    text = (
-        f"the date {quote_cell(cells.cell_at(column, row))} may begin with the day or the month; "
-        "check the file, and give its kind as date:dmy or date:mdy"
-    )
-    return Problem(name, text, row, options=(("--columns", f"{name}=date:{likely}"),))
 
 
 def _are_seasons(column: Cells) -> bool:

@@ -15,7 +15,13 @@ from hpcai.common.xp import Array
 from hpcai.data.encoding.preprocessing import is_number
 from hpcai.data.table import cells
 from hpcai.data.table.cells import Cells, quote_cell
-from hpcai.data.table.names import header_scorer, is_other_header, list_columns, normalize_name
+from hpcai.data.table.names import (
+    header_scorer,
+    is_other_header,
+    list_columns,
+    normalize_name,
+    renames,
+)
 from hpcai.errors import DataError
 
 TOP_ROWS = 300
@@ -309,8 +315,9 @@ def second_header_error(place: str, words: Sequence[str], names: Sequence[str]) 
     """Return the error for a line or row that gives the columns other names than the header."""
     return DataError(
         f"{place}: expected the columns {list_columns(names)}, got a second header with "
-        f"{list_columns(words)}; move it and its rows to another file, and give --data csv:FOLDER, "
-        "which joins files by their names; if it is no header, remove it"
+        f"{list_columns(words)}; split the file there into a new folder, begin each part with "
+        "just its names, and give --data 'csv:FOLDER/*', which joins the parts by their names; if "
+        "it is no header, remove it"
     )
 
 
@@ -336,7 +343,8 @@ def require_one_header(table: str, block: RowBlock, names: Sequence[str]) -> Non
     for number in np.flatnonzero(is_candidate & ~has_number & (is_beside_number | has_only_names)):
         row = names_in([cells.cell_at(column, int(number)) for column in block.columns], names)
         are_names = len({*row}) == len(row) and not any(map(cells.is_missing, row[1:]))
-        if are_names and is_other_header(row, names):
+        keeps_a_name = any(name and word == name for word, name in zip(row, names, strict=True))
+        if are_names and (renames(row, names) if keeps_a_name else is_other_header(row, names)):
             raise second_header_error(f"{table} {block.locate(int(number))}", row, names)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from itertools import groupby
 from typing import Any
 
 from hpcai.common.text import printable
@@ -14,6 +15,11 @@ _SHOWN_OF_NAME = 60
 
 _MAX_COMMAS = 20
 """The maximum number of commas in a name within a comma-separated list."""
+
+AROUND_NAME = r"^[^(\[]*:\s*|(\S)\s*[(\[].*"
+"""A label before a name, as in `2:x`, or a unit after it. Replace it by group 1."""
+
+_NAME = re.compile(r"[^\W\d][\w./-]*")
 
 
 def normalize_name(name: str) -> str:
@@ -95,22 +101,56 @@ def header_scorer(expected: Collection[str]) -> Callable[[Iterable[str]], int]:
     return score
 
 
-def is_other_header(words: Sequence[str], names: Sequence[str]) -> bool:
-    """Return whether words name a table's columns, but not as its header does.
+def _folded(name: str) -> str:
+    """Return a name in lower case, without the mark of its comment or its quotes."""
+    return normalize_name(name.strip("#%!/'")).lower()
 
-    A header has a word for each column, and repeats two of the names, or one in its place.
 
-    >>> [is_other_header(text.split(), ["t", "x", "y"]) for text in ("t y x", "t u v", "x is big")]
-    [True, True, False]
+def bare_name(name: str) -> str:
+    """Return a name without its case, label and unit.
+
+    >>> bare_name("2:Speed [m/s]")
+    'speed'
     """
-    # A name may have kept the mark of its comment, or its quotes.
-    found = [normalize_name(word.strip("#%!/'")).casefold() for word in words]
-    known = [normalize_name(name.strip("#%!/'")).casefold() for name in names]
-    if len(found) != len(known):
+    return re.sub(AROUND_NAME, r"\1", _folded(name))
+
+
+def renames(words: Sequence[str], names: Sequence[str]) -> bool:
+    """Return whether a word for each column gives any of them another name.
+
+    Another case does not count, nor does a unit that only one side has.
+    """
+    exact = {*names}
+    for word, name in zip(words, names, strict=True):
+        if not name or word == name:
+            continue
+        is_alike = _folded(word) in (_folded(name), bare_name(name))
+        if word in exact or not (is_alike or bare_name(word) == _folded(name)):
+            return True
+    return False
+
+
+def is_other_header(words: Sequence[str], names: Sequence[str]) -> bool:
+    """Return whether the words of a line name a table's columns, but not as its header does.
+
+    They do if they have all names in a row in another order, or are a name for each column and
+    most of these are the header's. Fewer names cannot be told from prose.
+
+    >>> lines = ("now T y(m) x(m)", "time y x", "t = 10", "y depends on x and t")
+    >>> [is_other_header(line.split(), ["t", "x", "y"]) for line in lines]
+    [True, True, False, False]
+    """
+    if len(words) < len(names):
         return False
-    matches = [word == name for word, name in zip(found, known, strict=True) if name]
-    shared = {*found} & {*known} - {""}
-    return not all(matches) and (len(shared) > 1 or any(matches))
+    known = {*map(bare_name, names)}
+    groups = groupby(words, lambda word: bare_name(word) in known)
+    runs = [[*run] for is_known, run in groups if is_known]
+    for candidate in (words, *runs):
+        new = [word for word in map(bare_name, candidate) if word not in known]
+        are_names = 2 * len(new) < len(names) and all(map(_NAME.fullmatch, new))
+        if are_names and len(candidate) == len(names) and renames(candidate, names):
+            return True
+    return False
 
 
 def find_columns(parts: Iterable[str], names: Collection[str]) -> tuple[list[str], list[str]]:

@@ -134,9 +134,7 @@ def test_a_mark_before_three_digits_is_decided_by_the_table_or_by_the_user(load)
     np.testing.assert_allclose(feature(beside_commas, "a"), whole, atol=0.1)
     message, advised = refusal(load, table(";", a=points))
     assert "--decimal . if it is 68.525, or --decimal , if it is 68525" in message
-    np.testing.assert_allclose(feature(advised, "a"), whole, atol=0.1)
-    _, advised = refusal(load, table(";", a=points, b=whole))
-    assert feature(advised, "a")[0] == pytest.approx(68.525, abs=1e-3)
+    assert advised is None
 
 
 @pytest.mark.parametrize(
@@ -272,7 +270,10 @@ def test_the_order_of_day_and_month_is_never_guessed(load):
         "line 3, column 'when': the date '02/01/2024' may begin with the day or the month"
         in message
     )
-    np.testing.assert_allclose(feature(advised, "when:month")[:13], [1] * 12 + [2], atol=1e-3)
+    assert advised is None
+    assert "when=date:dmy to --columns for day first, or when=date:mdy for month first" in message
+    day_first = load(content, "--columns when=date:dmy")
+    np.testing.assert_allclose(feature(day_first, "when:month")[:13], [1] * 12 + [2], atol=1e-3)
     np.testing.assert_allclose(
         feature(load(content, "--columns when=date:mdy"), "when:month")[:3], [1, 2, 3], atol=1e-3
     )
@@ -328,6 +329,8 @@ def test_all_problems_come_at_once_with_options_that_work(load):
     }
     message, advised = refusal(load, table(**cells), "--columns zip=category")
     assert "has 5 problems" in message
+    assert advised is None  # only the user knows the order of day and month
+    _, advised = refusal(load, table(**cells), "--columns zip=category,when=date:dmy")
     assert names(advised) == ["x", "gaps", "marks", "when:weekday", "when:days", "zip"]
     message, advised = refusal(
         load, table(gaps=cells["gaps"][::-1]).partition("\n")[2], "--label-column column2"

@@ -4,6 +4,7 @@ import itertools
 import re
 import shutil
 import subprocess
+from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
@@ -16,6 +17,7 @@ from hpcai.comm import threads
 from hpcai.data import sources
 from hpcai.data.table import cells, csv_text, featurize
 from hpcai.data.table.apply import Table
+from hpcai.data.table.names import is_other_header
 from hpcai.errors import DataError
 from hpcai.tools.predict.predictions import predictions
 
@@ -133,14 +135,24 @@ def write_restarted(path, second, mark="# ", delimiter=" "):
 @pytest.mark.parametrize(
     ("mark", "delimiter"), [("# ", " "), ("#", ","), ("% ", "\t"), ("", ","), ("", " ")]
 )
-@pytest.mark.parametrize("second", ["mach drag alpha", "re alpha drag", "mach x2 x3"])
+@pytest.mark.parametrize(
+    "second",
+    [
+        "mach drag alpha",
+        "re alpha drag",
+        "MACH Drag Alpha",
+        "mach(1) drag[N] alpha[deg]",
+        "re drag alpha",
+    ],
+)
 def test_a_second_header_with_other_names_is_refused(
     path, monkeypatch, block_bytes, mark, delimiter, second
 ):
     monkeypatch.setattr(csv_text, "BLOCK_BYTES", block_bytes)
     write_restarted(path, second, mark, delimiter)
+    listed = re.escape(second.replace(" ", ", "))
     for read in load, predicted_rows:
-        with pytest.raises(DataError, match=f"line 32: .* header with {second.replace(' ', ', ')}"):
+        with pytest.raises(DataError, match=f"line 32: .* header with {listed}"):
             read(path)
 
 
@@ -154,6 +166,65 @@ def test_a_second_header_may_repeat_the_first_but_not_differ_in_width(path, mark
         write_restarted(path, second, mark, delimiter)
         with pytest.raises(DataError):
             load(path)
+
+
+def write_commented(path, comment):
+    with path.open("w") as file:
+        np.savetxt(file, ROWS[:30], header="t x y")
+        np.savetxt(file, ROWS[30:], header=comment)
+
+
+@pytest.mark.parametrize(
+    "comment",
+    [
+        *("t = 10", "t is 10", "t was reset", "y = x", "t=1 y=2 x=3", "y: 1 x: 2 t: 3"),
+        *("y depends on x and t", "y(x, t) is smooth", "x and y were reset at t = 5"),
+        *("T X Y", "t(s) x(m) y (m)", "restart: t x y", "restart with t, x, y as above"),
+    ],
+)
+def test_prose_and_the_same_names_are_no_second_header(path, comment):
+    write_commented(path, comment)
+    check(path, names=["t", "x", "y"])
+
+
+@pytest.mark.parametrize(
+    "comment", ["restart: t y x", "now t, y, x follow", "t (s) y (m) x (m)", "1:t 2:y 3:x"]
+)
+def test_a_comment_with_the_names_in_another_order_is_refused(path, comment):
+    write_commented(path, comment)
+    with pytest.raises(DataError, match="line 32: .* second header"):
+        load(path, "y")
+
+
+@pytest.mark.parametrize(
+    ("first", "second"), [("u(1) u(2)", "u(2) u(1)"), ("t T", "T t"), ("x[m] y", "x[mm] y")]
+)
+def test_case_and_units_count_where_they_tell_columns_apart(first, second):
+    assert is_other_header(second.split(), first.split())
+
+
+def test_a_row_with_one_name_in_its_place_is_a_second_header(path):
+    write_restarted(path, "mach x2 x3", mark="")
+    with pytest.raises(DataError, match="line 32: .* second header"):
+        load(path)
+
+
+@pytest.mark.parametrize(
+    ("mark", "second"), [("#! FIELDS ", "mach drag alpha"), ("", "MACH DRAG ALPHA")]
+)
+def test_the_advice_on_a_second_header_works(tmp_path, mark, second):
+    (folder := tmp_path / "parts").mkdir()
+    np.savetxt(folder / "COLVAR", ROWS[:30], header=" ".join(NAMES), comments=mark)
+    np.savetxt(folder / "COLVAR2", ROWS[30:, [0, 2, 1]], header=second, comments=mark)
+    (joined := tmp_path / "COLVAR").write_text(
+        "".join(map(Path.read_text, sorted(folder.iterdir())))
+    )
+    for refused in joined, folder:
+        with pytest.raises(DataError) as caught:
+            load(refused)
+        (pattern,) = re.findall(r"'csv:FOLDER/(.*?)'", str(caught.value))
+        np.testing.assert_allclose(predicted_rows(folder / pattern), ROWS, rtol=1e-6)
+        assert load(folder / pattern).shape == (2,)
 
 
 def test_a_second_header_among_texts_is_refused_but_values_may_equal_names(path):
