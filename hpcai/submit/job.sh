@@ -30,11 +30,11 @@ become() { # COMMAND, with the user's variables
 say() { printf '%(%F %T)T hpcai: %s\n' -1 "$*"; }
 
 without_secrets() { # WORDS: print them for the log, without the values of options such as --password
-    local word previous='' option='^--([a-z_-]*(password|secret|api.key)|token|(hf|hub|auth|access|api).token)'
+    local word previous='' secret='(pass|passwd|password|passphrase|pwd|secret|key|token|auth|credentials?)'
     for word; do
-        if [[ $previous =~ $option$ && $word != --* ]]; then
+        if [[ ${previous,,} =~ ^-[^=]*$secret$ && $word != --* ]]; then
             word='***'
-        elif [[ $word =~ $option= ]]; then
+        elif [[ ${word,,} =~ $secret= ]]; then
             word=${word%%=*}'=***'
         fi
         printf ' %s' "$word"

@@ -1,6 +1,8 @@
 """Fills in {task} and {OPTION} for each task of a sweep over a user's program.
 
-A value is data. A line of bash gets it as a variable, whose content bash does not parse.
+A value is data. A *plain* one, such as 0.1, has no character that is special to bash, and may stand
+anywhere. Any other is filled in only where it is known to stay text, since no list could name all
+programs that run their arguments as code.
 """
 
 from __future__ import annotations
@@ -19,25 +21,17 @@ Values = Mapping[str, str]
 
 _PLACEHOLDER = re.compile(r"(?<!\$)\{[^{}]*\}")  # ${NAME} is the shell's
 
-_BEFORE_SCRIPT = re.compile(
-    r"(?:^|[ /])(?:(?P<shell>(?:ba|da|k|z)?sh)|t?csh|python[\d.]*)"
-    r"(?: [-+]\S+| pipefail)* -[a-z]*c[a-z]*(?: [-+]\S+| pipefail)*$"
-)
-"""The words of a command before one that is code, as in `bash -e -c`."""
+_ARGUMENTS = r"(?:[^;&|()`\[$]|\$\w|\$\{\w+\}|>&\d)*"
+"""Words and redirections, without pipes, further commands and arithmetic."""
 
-_LEADING_ASSIGNMENTS = re.compile(r"(?:\s*(?:export )?\w+=[^\s;'(`\[]*;)*")
+_FILE_COMMAND = rf"(?:touch|echo|cat|cd|cp|mv|rm|mkdir|dirname|basename) {_ARGUMENTS}"
 
-_PARSES_AGAIN = re.compile(
-    r"""(?x)
-    \(\( | \$\[ | \w\[ | \[\[.*\s-(?:eq|ne|lt|le|gt|ge)\s | \$\{\w+:[^-=+?]  # bash's arithmetic
-    | (?<![\w.$-]) (?:
-        (?:eval|let|declare|trap|ssh|pdsh|xargs|perl|awk)\s
-        | (?:ba|da|k|z|t?c)?sh (?:\s+- | \s*(?:$|[;)<]))  # but not `bash FILE`
-        | python[\d.]* (?:\s+-\w+)* \s+-c
-    )
-    """
-)
-"""What makes a line of bash take the content of a variable for code."""
+_ASSIGNMENT = r'(?:export )?\w+=[\w"/.{}$-]*\s*'
+
+_SCRIPT_CALL = rf"(?:\./[\w./-]+|(?:bash|sh|python3?) [\w./]\S*\.(?:sh|py)) {_ARGUMENTS}"
+
+_SAFE_LINE = re.compile(rf"{_SCRIPT_CALL}|(?:\s*(?:{_FILE_COMMAND}|{_ASSIGNMENT})(?:;|&&|\|\||$))+")
+"""A line of bash that takes no variable's content for code."""
 
 
 def of_task(job: BatchJob, task: int) -> BatchJob:
@@ -70,7 +64,7 @@ def of_task(job: BatchJob, task: int) -> BatchJob:
         arguments=arguments,
         checkpoints=_filled(job.checkpoints, values, glob.escape),
         restart_args=[_filled(word, values) for word in job.restart_args],
-        save_command=_filled_bash("--save-command", job.save_command, values),
+        save_command=_filled_bash(job.save_command, values),
     )
 
 
@@ -82,38 +76,39 @@ def _filled(text: str, values: Values, escape: Callable[[str], str] = str) -> st
 
 
 def _filled_word(word: str, words_before: str, values: Values) -> str:
-    """Fill in a word of the command line, which may be the script of an interpreter."""
-    interpreter = _BEFORE_SCRIPT.search(words_before)
-    if interpreter and interpreter["shell"]:
-        return _filled_bash("--fill-command", word, values)
-    if interpreter and _filled(word, values, shlex.quote) != _filled(word, values):
+    """Fill in a word of the command line. Raises: UsageError if that word may be a script."""
+    filled = _filled(word, values)
+    skeleton = _PLACEHOLDER.sub("x", word)
+    follows_shell = re.search(r"(?<![\w.])\w*sh [-+](.* -)?\w*c$", words_before)
+    may_be_script = follows_shell or shlex.quote(skeleton) != skeleton
+    if may_be_script and _filled(word, values, shlex.quote) != filled:
         raise UsageError(
-            f"--fill-command: a value of --sweep would become code in {word!r}; let that script "
-            "read the value from its arguments"
+            f"--fill-command: a value of --sweep with special characters could become code in "
+            f"{word!r}; sweep plain values, or let your program read the --OPTION=VALUE that is "
+            "appended to its command"
         )
-    return _filled(word, values)
+    return filled
 
 
-def _filled_bash(option: str, line: str, values: Values) -> str:
-    """Fill in a line of bash. Raises: UsageError where even a variable would not stay text.
+def _filled_bash(line: str, values: Values) -> str:
+    """Fill in --save-command. Raises: UsageError unless a value is known to stay text there.
 
-    A value such as 0.1 has no special character, and stands in the line itself.
+    A value that is not plain becomes a variable, whose content bash does not parse.
 
-    >>> print(_filled_bash("", "touch {lr}/{case}", {"{lr}": "0.1", "{case}": "a b"}))
+    >>> print(_filled_bash("touch {lr}/{case}", {"{lr}": "0.1", "{case}": "a b"}))
     hpcai_value1='a b'; touch 0.1/${hpcai_value1+"$hpcai_value1"}
     """
-    # From there on, the user's own variable holds the value.
-    rest = _LEADING_ASSIGNMENTS.sub("", line, count=1)
+    outer_line = re.sub(rf"\$\({_FILE_COMMAND}\)", "x", line.strip())
     assignments = ""
     replacements = dict(values)
     for number, (placeholder, value) in enumerate(values.items()):
         if shlex.quote(value) == value or placeholder not in line:
             continue
-        if placeholder in rest and (_PARSES_AGAIN.search(rest) or _is_literal(placeholder, rest)):
+        if not _SAFE_LINE.fullmatch(outer_line) or _is_literal(placeholder, line):
             raise UsageError(
-                f"{option}: {value!r} cannot stand for {placeholder} in single quotes, nor in a "
-                f"line with arithmetic or another interpreter; begin the line with `export "
-                f'value={placeholder};` and write "$value" where it is used'
+                f"--save-command: {value!r} has special characters, so {placeholder} may stand "
+                "only in a line of commands such as touch, echo and cp, and not in single quotes; "
+                f"sweep plain values, or write a script and give `bash save.sh {placeholder}`"
             )
         variable = f"hpcai_value{number}"
         assignments += f"{variable}={shlex.quote(value)}; "

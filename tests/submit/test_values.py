@@ -32,51 +32,69 @@ def command_of(place, line, value):
     return task_of(value, arguments=[*place.split(), line], fills_command=True).arguments
 
 
-@pytest.mark.parametrize("place", ["save command", "bash -c", "env A=1 /bin/sh -e -c"])
 @pytest.mark.parametrize(
     "line",
     [
         "touch {case}/STOP",
-        'touch "{case}/STOP"',
+        'touch "{case}/STOP" 2>&1',
         'touch "$(dirname "{case}/in")/STOP"',
         "touch \"$(dirname {case}/in)\"/'STOP'",
         "echo \"it's time\" > {case}/'STOP'",
-        "bash stop.sh {case}",
-        "export value={case}; bash -c 'touch \"$value/STOP\"'",
+        "cd {case} && touch STOP",
+        "bash save.sh {case}",
+        'input={case}/in; folder=$(dirname "$input"); touch "${folder}/STOP"',
     ],
 )
-def test_a_value_stays_text_in_a_line_of_bash(place, line):
+def test_a_value_stays_text_in_a_line_of_bash(line):
     Path(HOSTILE).mkdir()
-    Path("stop.sh").write_text('touch "$1/STOP"')
-    subprocess.run(command_of(place, line, HOSTILE), check=True)
+    Path("save.sh").write_text('touch "$1/STOP"')
+    subprocess.run(command_of("save command", line, HOSTILE), check=True)
     assert (Path(HOSTILE, "STOP").exists(), Path("ran").exists()) == (True, False)
 
 
-@pytest.mark.parametrize("place", ["save command", "bash -c"])
 @pytest.mark.parametrize(
     "line",
     [
         "echo '{case}'",
         "echo \"it's\" > /dev/null; echo '{case}'",
-        "echo $(( {case} ))",
+        "echo $(( n={case} ))",
         "n=$[{case}]; echo $n",
         "[[ {case} -eq 7 ]] && echo 7",
-        "a=(0 1 2 3 4 5 6 7); echo ${a[{case}]}",
+        "a=012345677; echo ${a:{case}:1}",
         'bash -c "echo {case}"',
-        "eval echo {case}",
-        "echo echo {case} | sh",
+        '$BASH -c "echo {case}"',
+        'flock lock -c "echo {case}"',
+        "a=$(echo 1) eval echo {case}",
+        'echo "$(eval echo {case})"',
+        "echo echo {case} | bash 2>&1",
+        "echo echo {case} > made.sh; bash made.sh",
+        'export value={case}; sh -c "echo $value"',
     ],
 )
-def test_only_a_plain_value_may_stand_where_a_variable_is_no_text(place, line):
-    assert subprocess.check_output(command_of(place, line, "7")) == b"7\n"
-    with pytest.raises(UsageError, match="export value={case};"):
-        command_of(place, line, HOSTILE)
+def test_only_a_plain_value_may_stand_in_any_line(line):
+    assert subprocess.check_output(command_of("save command", line, "7")) == b"7\n"
+    with pytest.raises(UsageError, match="bash save.sh {case}"):
+        command_of("save command", line, HOSTILE)
 
 
-def test_a_value_is_no_code_of_python_and_an_argument_stays_whole():
-    with pytest.raises(UsageError, match="would become code"):
-        command_of("python3 -u -c", "print('{case}')", HOSTILE)
-    assert command_of("bash run.sh -c", "{case}", HOSTILE)[-1] == HOSTILE
+@pytest.mark.parametrize(
+    "place, word",
+    [
+        ("python3 -u -c", "print('{case}')"),
+        ("bash -o errexit -c", "echo {case}"),
+        ("/bin/bash -O extglob -ec", "./{case}"),
+        ("sh -c", "./{case}"),
+        ("flock lock -c", "touch {case}"),
+    ],
+)
+def test_only_a_plain_value_may_stand_in_a_script(place, word):
+    assert command_of(place, word, "7")[-1] == word.replace("{case}", "7")
+    with pytest.raises(UsageError, match="could become code"):
+        command_of(place, word, HOSTILE)
+
+
+def test_an_argument_stays_whole():
+    assert command_of("bash run.sh -c", "in/{case}", HOSTILE)[-1] == f"in/{HOSTILE}"
 
 
 @pytest.mark.parametrize(
@@ -125,10 +143,12 @@ def test_no_script_has_the_password_of_a_url(capsys, scheduler, words):
 
 def test_the_log_hides_the_values_of_secret_options(capsys, monkeypatch, tmp_path):
     monkeypatch.setattr("sys.executable", "python")
-    words = ["--ssl-keyfile-password", "dummy secret", "--hf_token=dummy", "--end-token", "7"]
+    words = ["--ssl-keyfile-password", "dummy secret", "--hf_token=dummy", "--tokens", "7"]
+    words += ["--aws-secret-access-key", "dummy", "--github-token=dummy", "db.PASSWORD=dummy"]
     text = run(capsys, "--dry-run", "--", "true", *words)[1]
     log = script_run(monkeypatch, tmp_path, 'echo "$@" > words', text=text)[1]
-    assert "true --ssl-keyfile-password *** --hf_token=*** --end-token 7 " in log
+    assert "true --ssl-keyfile-password *** --hf_token=*** --tokens 7 " in log
+    assert "-access-key *** --github-token=*** db.PASSWORD=*** " in log
     assert " ".join(words) in Path("words").read_text()
 
 
