@@ -64,7 +64,7 @@ LIBRARIES = {
     "pandas": {"data/table/formats.py"},
     "python_calamine": {"data/table/formats.py"},
     "xlsxwriter": {"tools/predict/tables.py"},
-    "fsspec": {"checkpoint/remote.py", "data/loading/storage.py"},
+    "fsspec": {"checkpoint/remote.py", "common/urls.py", "data/loading/storage.py"},
     "s3fs": set(),
     "tokenizers": {"data/language/text.py", "data/tokenizer/bpe.py"},
     "llguidance": {"tools/inference/grammar.py"},

@@ -22,6 +22,7 @@ from hpcai.checkpoint.schema import describe_json
 from hpcai.checkpoint.storage import Store
 from hpcai.comm import Communicator
 from hpcai.common import log
+from hpcai.common.urls import local_path
 from hpcai.errors import CheckpointError
 
 T = TypeVar("T")
@@ -151,13 +152,15 @@ def find_file(checkpoint: str, file: str) -> Path | None:
 
 
 def local_files(path: str) -> list[Path]:
-    """Return the files that belong to the models at a path as for `newest`; none for a URL.
+    """Return the files that belong to the models at a path as for `newest`; none if remote.
 
     No output of a command that reads these models may replace one.
     """
-    folder = storage.local(path)
-    if folder is None or not folder.is_dir():
+    folder = storage.local(local_path(path))
+    if folder is None:
         return []
+    if folder.is_file():  # an archive
+        return [folder]
     checkpoints = [folder, *folder.glob("step-*"), *folder.glob("checkpoints/step-*")]
     found = [file for place in checkpoints for file in place.glob("shard-*.safetensors")]
     found += [place / MANIFEST for place in checkpoints]

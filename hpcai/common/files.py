@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import glob
 import os
 import stat
 import sys
@@ -105,8 +106,24 @@ def keep_permissions(old: Path, new: Path) -> None:
         os.chown(new, status.st_uid, -1)
 
 
+def predecessor(path: Path) -> Path:
+    """Return the file that a fresh run has last moved from `path` to previous-N; else `path`."""
+    if os.path.lexists(path):
+        return path
+    moved = filter(Path.is_file, path.parent.glob(f"previous-[0-9]*/{glob.escape(path.name)}"))
+    return max(moved, key=lambda old: (len(old.parent.name), old.parent.name), default=path)
+
+
+def create_successor(path: Path) -> None:
+    """Create a run's file with the permissions of its `predecessor`, if any. Raises: OSError."""
+    old = predecessor(path)
+    if old != path:
+        with atomic_write(path, old=old):
+            pass
+
+
 @contextlib.contextmanager
-def atomic_write(path: Path, suffix: str | None = None) -> Iterator[Path]:
+def atomic_write(path: Path, suffix: str | None = None, old: Path | None = None) -> Iterator[Path]:
     """Yield an empty temporary file next to `path`, and rename it to `path` after the body.
 
     An error removes the file. A symbolic link is replaced; resolve `path` to write through it.
@@ -116,16 +133,18 @@ def atomic_write(path: Path, suffix: str | None = None) -> Iterator[Path]:
     Otherwise it is private while it is written, and then gets the permissions of the old one.
 
     suffix: of the temporary name; by default that of `path`.
+    old: the file whose permissions are kept; by default `path`.
     Raises: OSError.
     """
+    old = old or path
     temporary = path.with_name(f".unfinished-{os.urandom(16).hex()}{suffix or path.suffix}")
-    temporary.touch(0o600 if path.exists() else 0o666)
+    temporary.touch(0o600 if old.exists() else 0o666)
     mode = temporary.stat().st_mode
     try:
         yield temporary
         if temporary.stat().st_mode != mode:
             temporary.chmod(mode)
-        keep_permissions(path, temporary)
+        keep_permissions(old, temporary)
         temporary.replace(path)
     except BaseException:
         with contextlib.suppress(OSError):
@@ -153,12 +172,13 @@ def publish(finished: Path, path: Path) -> None:
         ) from None
 
 
-def write_durably(path: Path, text: str) -> None:
+def write_durably(path: Path, text: str, old: Path | None = None) -> None:
     """Replace a file, so that a node's crash leaves the old text or the new one.
 
+    old: as for `atomic_write`.
     Raises: OSError.
     """
-    with atomic_write(path) as temporary, temporary.open("w") as file:
+    with atomic_write(path, old=old) as temporary, temporary.open("w") as file:
         file.write(text)
         file.flush()
         os.fsync(file.fileno())

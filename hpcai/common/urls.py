@@ -23,6 +23,20 @@ _PASSWORD = r"""(?x)
         (?:[^/]*|\S*?)@  # people paste passwords unescaped, with @ or /
     )"""
 
+# ada:123/x@host may also be a host, a port and a path. Since it may, it is not cut when stored.
+_PASSWORD_LIKE_PORT = r"\b(?:https?|s3)://(?!localhost:)[\w-]+:\d+[/?]\S*@"
+
+# Servers name their secrets as they like, so only these parameters pass. The ? of a pattern such
+# as part-?/key=5 is followed by no NAME=.
+_HTTP_QUERY = r"""(?x)
+    \bhttps?://[^?\s]*(?P<secret>
+        \?(?:\S*?[&;?])?
+        (?!(?:download|dl|raw|inline|format|v|version|versionid|rev|revision|ref|branch|tag)=)
+        [^\s&;?/=]+=
+        [^\s'"]*
+    )"""
+
+# Other schemes have harmless parameters of any name, such as those of a database's URL.
 _SIGNED_QUERY = r"""(?x)
     ://[^?\s]*(?P<secret>
         \?(?:\S*?&)?[\w.-]*?
@@ -35,15 +49,19 @@ _NETRC_ADVICE = (
     "and $AWS_SECRET_ACCESS_KEY"
 )
 
+_QUERY_ADVICE = "export the whole URL as HPCAI_SIGNED_URLS, and give it here without its query"
+
 _ADVICE_BY_PATTERN = {
     _PASSWORD: _NETRC_ADVICE,
     _HTTP_LOGIN: _NETRC_ADVICE,
-    _SIGNED_QUERY: "export the whole URL as HPCAI_SIGNED_URLS, and give it here without its query",
+    _PASSWORD_LIKE_PORT: f"write an @ of the path as %40; for a password, {_NETRC_ADVICE}",
+    _HTTP_QUERY: _QUERY_ADVICE,
+    _SIGNED_QUERY: _QUERY_ADVICE,
 }
 
 
 def require_no_secret(where: str, text: str, advice: str = "") -> None:
-    """Raise UsageError if a URL in the text has a password, a token or a signature.
+    """Raise UsageError if a URL in the text has a password, or a query that may be a secret.
 
     where: the option or argument, for the message, which does not quote the text.
     advice: for a URL that another program than hpcai opens.
@@ -53,8 +71,8 @@ def require_no_secret(where: str, text: str, advice: str = "") -> None:
     for pattern, own_advice in _ADVICE_BY_PATTERN.items():
         if re.search(pattern, text, re.IGNORECASE):
             raise UsageError(
-                f"{where}: expected a URL without a password, token or signature, got one with "
-                f"it, which logs and stored files would show; {advice or own_advice}"
+                f"{where}: expected a URL without a password or a query that may be secret, got "
+                f"one with it, which logs and stored files would show; {advice or own_advice}"
             )
 
 
@@ -69,13 +87,27 @@ def without_secrets(value: Any) -> Any:
     if isinstance(value, list):
         return [without_secrets(member) for member in value]
     if isinstance(value, str) and "://" in value:
-        for pattern in _ADVICE_BY_PATTERN:
+        for pattern in (_PASSWORD, _HTTP_LOGIN, _HTTP_QUERY, _SIGNED_QUERY):
             value = re.sub(pattern, _before_secret, value, flags=re.IGNORECASE)
     return value
 
 
 def _before_secret(match: re.Match[str]) -> str:
     return match[0].removesuffix(match["secret"])
+
+
+def local_path(url: str) -> str:
+    """Return the local file or folder that a URL reads, such as its archive; else the URL."""
+    if "://" not in url:
+        return url
+    try:
+        from fsspec.core import split_protocol, strip_protocol
+    except ImportError:  # then nothing reads the URL, and its reader says so
+        return url
+    # Only the last link of a chain reaches storage. `url_to_fs` would open it.
+    last_link = url.rpartition("::")[2]
+    protocol, _ = split_protocol(last_link)
+    return strip_protocol(last_link) if protocol in (None, "file", "local") else url
 
 
 def fsspec_options(url: str) -> dict[str, Any]:

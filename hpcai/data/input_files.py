@@ -8,7 +8,7 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from hpcai.common import files
+from hpcai.common import files, urls
 from hpcai.data import sources
 from hpcai.errors import UsageError
 
@@ -26,7 +26,7 @@ def data_files(data: str, folder: str | None) -> list[Path]:
     """
     spec = sources.with_kind(data, "csv") or data
     if sources.uses_loader(spec):
-        return [Path(sources.place_of(spec, folder))]
+        return [Path(urls.local_path(sources.place_of(spec, folder)))]
     if sources.form_of(spec) == "table":
         tables, _ = sources.table_files(spec, Path(folder) if folder else None)
         return [path for split in tables.values() for path in split]
@@ -55,9 +55,11 @@ def require_unlisted(outputs: Sequence[files.Named], index: SourceIndex) -> None
     # Links may lead into the source from anywhere. The sizes spare a system call for each file.
     sizes = {os.path.getsize(path) for _, path in outputs if path and os.path.isfile(path)}
     listed = (file for shard in index.shards for file in shard.files) if sizes else ()
-    files.require_distinct(outputs, [("--data", f.path) for f in listed if f.size in sizes])
+    # The places too, since an archive has another size than its members.
+    inputs = [*index.places, *(file.path for file in listed if file.size in sizes)]
+    files.require_distinct(outputs, [("--data", urls.local_path(url)) for url in inputs])
     for place in index.places:
-        _require_unmatched(outputs, place, index.format.suffixes)
+        _require_unmatched(outputs, urls.local_path(place), index.format.suffixes)
 
 
 def _require_unmatched(outputs: Sequence[files.Named], place: str, suffixes: Sequence[str]) -> None:

@@ -11,7 +11,7 @@ import os
 from pathlib import Path
 from typing import BinaryIO
 
-from hpcai.common import log
+from hpcai.common import files, log
 
 MAX_BUFFERED_BYTES = 1 << 26
 """At most this many bytes are buffered for an unavailable disk; later lines are dropped."""
@@ -34,6 +34,7 @@ class AppendFile:
     def open(self) -> None:
         """Open the file, and create its folder if it is missing. Raises: OSError."""
         self.path.parent.mkdir(parents=True, exist_ok=True)
+        files.create_successor(self.path)
         self._file = self.path.open("ab", buffering=0)
 
     def add(self, lines: bytes) -> None:

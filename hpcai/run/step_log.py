@@ -142,5 +142,5 @@ def write_summary(path: Path, summary: dict[str, Any]) -> None:
     A kill then leaves the old summary or the new one. A restart reads the file to learn whether the
     run has ended.
     """
-    with files.atomic_write(path) as temporary:
+    with files.atomic_write(path, old=files.predecessor(path)) as temporary:
         temporary.write_text(strict_json.dumps(summary, indent=1) + "\n", encoding="utf-8")

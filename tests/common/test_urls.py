@@ -15,10 +15,16 @@ WITH_SECRETS = {
     "zip://a::simplecache::ftp://ada:dummy@host/b.zip": "zip://a::simplecache::ftp://host/b.zip",
     "https://host/a?X-Amz-Date=1&X-Amz-Signature=dummy/1&b=2": "https://host/a",
     "simplecache::https://host/a?access_token=dummy": "simplecache::https://host/a",
+    "https://host/a?authz=dummy": "https://host/a",
+    "https://host/a?download=1&code=dummy": "https://host/a",
+    "https://host/a?raw;ref.ticket=dummy": "https://host/a",
+    "abfs://container/a?sig=dummy": "abfs://container/a",
 }
 
 WITHOUT_SECRETS = [
-    "https://host:8080/model@v1/a.parquet?download=1&author=ada",
+    "https://host.example:8080/model@v1/a.parquet?download=1&revision=a/b",
+    "https://host/part-?/key=5/*.parquet",
+    "postgresql://host/database?sslmode=require",
     "http://[::1]:80/a@b",
     "sftp://ada@host/a",
     "abfs://container@account.dfs.core.windows.net/a",
@@ -41,6 +47,14 @@ def test_a_secret_is_refused_and_not_quoted(url):
 @pytest.mark.parametrize("url", WITHOUT_SECRETS)
 def test_other_urls_stay(url):
     urls.require_no_secret("--data", url)
+    assert urls.without_secrets(url) == url
+
+
+def test_a_password_that_looks_like_a_port_is_refused_and_a_stored_path_stays():
+    url = "https://ada:123/dummy@host/a"
+    with pytest.raises(UsageError, match="%40.*netrc"):
+        urls.require_no_secret("--data", url)
+    urls.require_no_secret("--data", url.replace("@", "%40"))
     assert urls.without_secrets(url) == url
 
 

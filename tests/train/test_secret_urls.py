@@ -14,6 +14,7 @@ import pytest
 import hpcai
 from hpcai.checkpoint import manifest
 from hpcai.comm import threads
+from hpcai.common import urls
 from hpcai.data.loading import storage
 from hpcai.errors import UsageError
 from hpcai.train.options import parser
@@ -91,6 +92,16 @@ def test_a_run_resumes_with_a_new_secret_and_stores_none(server, monkeypatch, ca
     give(server, f"{SECRET}-2", monkeypatch)
     assert fit(server, steps=2, resume="auto").checkpoint.endswith("02")
     assert SECRET.encode() not in stored("run") + "".join(capfd.readouterr()).encode()
+
+
+def test_a_run_with_a_stored_query_resumes_by_the_variable(server, monkeypatch):
+    server.secret = SECRET
+    data = f"data-files:{server.url}/a.parquet?k={SECRET}"
+    with monkeypatch.context() as patch:
+        patch.setattr(urls, "_ADVICE_BY_PATTERN", {})
+        hpcai.fit(data=data, hidden=[4], run_dir="run", comm=threads.alone(), steps=1)
+    by_variable(server, SECRET, monkeypatch)
+    assert SECRET.encode() not in stored(fit(server, steps=2, resume="auto").checkpoint)
 
 
 def test_a_stored_password_is_not_passed_on(server, monkeypatch):

@@ -87,7 +87,8 @@ def _write(path: Path, content: str) -> None:
                 f"{path} cannot be written: it is not a regular file; give another --output"
             )
         require_file(path)
-        with files.atomic_write(path.resolve()) as temporary:  # keeps a symbolic link
+        target = path.resolve()  # keeps a symbolic link
+        with files.atomic_write(target, old=files.predecessor(target)) as temporary:
             # file names need not be valid text
             temporary.write_text(content, encoding="utf-8", errors="replace")
     except OSError as error:

@@ -9,7 +9,7 @@ from math import inf, isfinite, nan
 from pathlib import Path
 from typing import Any
 
-from hpcai.common import plots
+from hpcai.common import files, plots
 from hpcai.data.dataset import Dataset
 from hpcai.monitor.steps import lines
 from hpcai.nn.metrics import escape_mathtext
@@ -77,6 +77,7 @@ def plot(
     panels[-1, 0].set_xlabel("step")
     panels[-1, 0].xaxis.set_major_locator(ticker.MaxNLocator(integer=True))
     set_title(panels[0, 0], title)
+    files.create_successor(path)
     figure.savefig(path, dpi=150)
 
 

@@ -115,5 +115,5 @@ def _draw(
             figure.colorbar(axes.pcolormesh(*ticks[::-1], values, **style), label=units)
             axes.set_ylabel(escape_mathtext(dims[0]))
     path.parent.mkdir(parents=True, exist_ok=True)
-    with files.atomic_write(path) as temporary:
+    with files.atomic_write(path, old=files.predecessor(path)) as temporary:
         figure.savefig(temporary, format="png")

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING
 from hpcai.checkpoint import finding, privacy
 from hpcai.checkpoint.pretrained import hub
 from hpcai.common.arguments import require_file
-from hpcai.common.files import Named, atomic_write, require_distinct, require_own
+from hpcai.common.files import Named, atomic_write, predecessor, require_distinct, require_own
 from hpcai.common.options import flag
+from hpcai.common.urls import local_path
 from hpcai.data import input_files, sources
 from hpcai.data.language.text import FILE
 from hpcai.errors import UsageError
@@ -101,7 +102,7 @@ def _require_no_data(
         places.append(sources.place_of(data, settings.data_dir))
     # Listings leave out the folder of a run, unless the data lie in that very folder.
     folder = settings.folder.resolve()
-    if not any(Path(place).resolve().is_relative_to(folder) for place in places):
+    if not any(Path(local_path(place)).resolve().is_relative_to(folder) for place in places):
         written = [
             (option, path)
             for option, path in written
@@ -175,5 +176,5 @@ def write_tokenizer(contents: Mapping[str, bytes], folders: Sequence[Path]) -> N
             if target.is_file() and target.read_bytes() == content:
                 continue
             target.parent.mkdir(parents=True, exist_ok=True)
-            with atomic_write(target) as temporary:
+            with atomic_write(target, old=predecessor(target)) as temporary:
                 temporary.write_bytes(content)

@@ -3,6 +3,7 @@ opens them.
 """
 
 import os
+import shutil
 from pathlib import Path
 
 import numpy as np
@@ -191,6 +192,7 @@ def inputs(tmp_path, monkeypatch):
     Path("soft").symlink_to("tables/test.csv")
     Path("hard").hardlink_to("mine.py")
     monkeypatch.setenv("HPCAI_JOB_KEY_FILE", "job.key")
+    monkeypatch.setattr("sys.dont_write_bytecode", True)  # for mine.py
     return tmp_path
 
 
@@ -224,6 +226,24 @@ def test_an_output_that_is_or_would_become_an_input_is_refused(inputs, flags, wo
     }
 
 
+@pytest.mark.parametrize(
+    ("url", "output"),
+    [
+        ("file://{}/rows", "far.jsonl"),
+        ("local://{}/rows", "rows/c.jsonl"),
+        ("simplecache::file://{}/rows/a.jsonl", "rows/a.jsonl"),
+        ("zip://a.jsonl::rows.zip", "rows.zip"),
+        ("simplecache::tar://*a.jsonl::file://{}/rows.tar", "rows.tar"),
+    ],
+)
+def test_an_output_that_a_url_reads_is_refused(inputs, url, output):
+    pytest.importorskip("fsspec")
+    for kind in ("zip", "tar"):
+        shutil.make_archive("rows", kind, "rows", "a.jsonl")
+    with pytest.raises(UsageError, match="the file of --data|among the files"):
+        train(f"--data data-files:{url.format(inputs)} --label-column label --trace-file {output}")
+
+
 @pytest.mark.parametrize("option", ["--weights", "--teacher", "--resume"])
 def test_an_output_that_is_a_file_of_another_model_is_refused(inputs, option):
     train("--model softmax --run-dir old")
@@ -250,11 +270,13 @@ def test_outputs_that_are_no_samples_may_lie_among_the_data(inputs, flags):
 def test_a_private_run_stays_private(inputs):
     train("--model softmax")
     modes = {"run/summary.json": 0o600, "run/metrics.jsonl": 0o640, "run/checkpoints": 0o700}
+    modes["run/events.jsonl"] = 0o600
     for name, mode in modes.items():
         Path(name).chmod(mode)
     train("--model softmax --resume auto --steps 2")
     assert {name: Path(name).stat().st_mode & 0o777 for name in modes} == modes
     train("--model softmax")
+    assert {name: Path(name).stat().st_mode & 0o777 for name in modes} == modes
     assert Path("run/previous-1/checkpoints").stat().st_mode & 0o777 == 0o700
 
 

@@ -44,7 +44,7 @@ def write(path: Path, ledger: Ledger, steps: int) -> None:
     """
     *earlier, current = ledger["starts"]
     updated = ledger | {"starts": [*earlier, current | {"steps": steps}]}
-    files.write_durably(path, json.dumps(updated, indent=1))
+    files.write_durably(path, json.dumps(updated, indent=1), old=files.predecessor(path))
 
 
 def counts(starts: Sequence[Start]) -> accounting.StepCounts:
