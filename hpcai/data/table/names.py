@@ -134,7 +134,7 @@ def is_other_header(words: Sequence[str], names: Sequence[str]) -> bool:
     """Return whether the words of a line name a table's columns, but not as its header does.
 
     They do if they have all names in a row in another order, or are a name for each column and
-    most of these are the header's. Fewer names cannot be told from prose.
+    one of these is the header's. That may be prose, but a refusal costs less than wrong columns.
 
     >>> lines = ("now T y(m) x(m)", "time y x", "t = 10", "y depends on x and t")
     >>> [is_other_header(line.split(), ["t", "x", "y"]) for line in lines]
@@ -147,7 +147,7 @@ def is_other_header(words: Sequence[str], names: Sequence[str]) -> bool:
     runs = [[*run] for is_known, run in groups if is_known]
     for candidate in (words, *runs):
         new = [word for word in map(bare_name, candidate) if word not in known]
-        are_names = 2 * len(new) < len(names) and all(map(_NAME.fullmatch, new))
+        are_names = len(new) < len(names) and all(map(_NAME.fullmatch, new))
         if are_names and len(candidate) == len(names) and renames(candidate, names):
             return True
     return False

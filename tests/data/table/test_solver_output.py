@@ -177,7 +177,7 @@ def write_commented(path, comment):
 @pytest.mark.parametrize(
     "comment",
     [
-        *("t = 10", "t is 10", "t was reset", "y = x", "t=1 y=2 x=3", "y: 1 x: 2 t: 3"),
+        *("t = 10", "t is 10", "y = x", "t=1 y=2 x=3", "y: 1 x: 2 t: 3"),
         *("y depends on x and t", "y(x, t) is smooth", "x and y were reset at t = 5"),
         *("T X Y", "t(s) x(m) y (m)", "restart: t x y", "restart with t, x, y as above"),
     ],
@@ -188,9 +188,9 @@ def test_prose_and_the_same_names_are_no_second_header(path, comment):
 
 
 @pytest.mark.parametrize(
-    "comment", ["restart: t y x", "now t, y, x follow", "t (s) y (m) x (m)", "1:t 2:y 3:x"]
+    "comment", ["restart: t y x", "now t, y, x follow", "t (s) y (m) x (m)", "1:t 2:y 3:x", "t u v"]
 )
-def test_a_comment_with_the_names_in_another_order_is_refused(path, comment):
+def test_a_comment_with_other_names_or_another_order_is_refused(path, comment):
     write_commented(path, comment)
     with pytest.raises(DataError, match="line 32: .* second header"):
         load(path, "y")
