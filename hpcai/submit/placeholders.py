@@ -1,8 +1,8 @@
 """Fills in {task} and {OPTION} for each task of a sweep over a user's program.
 
 A value is data. A *plain* one, such as 0.1, has no character that is special to bash, and may stand
-anywhere. Any other is filled in only where it is known to stay text, since no list could name all
-programs that run their arguments as code.
+anywhere. Any other reaches bash as a variable. Even that becomes code in `eval`, arithmetic or a
+second shell, so only simple lines may have it.
 """
 
 from __future__ import annotations
@@ -24,13 +24,22 @@ _PLACEHOLDER = re.compile(r"(?<!\$)\{[^{}]*\}")  # ${NAME} is the shell's
 _ARGUMENTS = r"(?:[^;&|()`\[$]|\$\w|\$\{\w+\}|>&\d)*"
 """Words and redirections, without pipes, further commands and arithmetic."""
 
-_FILE_COMMAND = rf"(?:touch|echo|cat|cd|cp|mv|rm|mkdir|dirname|basename) {_ARGUMENTS}"
+_FILE_COMMAND = (
+    rf"(?:touch|echo|printf|cat|cd|cp|mv|ln|rm|mkdir|dirname|basename|kill) {_ARGUMENTS}"
+)
 
 _ASSIGNMENT = r'(?:export )?\w+=[\w"/.{}$-]*\s*'
 
-_SCRIPT_CALL = rf"(?:\./[\w./-]+|(?:bash|sh|python3?) [\w./]\S*\.(?:sh|py)) {_ARGUMENTS}"
+_PLAIN = r"(?:[\w./{}=:,@%+-]|\$\w)"
 
-_SAFE_LINE = re.compile(rf"{_SCRIPT_CALL}|(?:\s*(?:{_FILE_COMMAND}|{_ASSIGNMENT})(?:;|&&|\|\||$))+")
+_TAKES_CODE = r"\b(?:eval|let|declare|trap|ssh|pdsh|watch|awk|sed)\b| -\w*[ce]\b"
+
+_PROGRAM_CALL = rf'(?!.*(?:{_TAKES_CODE}))[\w./](?:{_PLAIN}|"{_PLAIN}*"|[ >])*'
+"""One program, none of whose arguments looks like a script."""
+
+_SAFE_LINE = re.compile(
+    rf"{_PROGRAM_CALL}|(?:\s*(?:{_FILE_COMMAND}|{_ASSIGNMENT})(?:;|&&|\|\||$))+"
+)
 """A line of bash that takes no variable's content for code."""
 
 
@@ -107,8 +116,8 @@ def _filled_bash(line: str, values: Values) -> str:
         if not _SAFE_LINE.fullmatch(outer_line) or _is_literal(placeholder, line):
             raise UsageError(
                 f"--save-command: {value!r} has special characters, so {placeholder} may stand "
-                "only in a line of commands such as touch, echo and cp, and not in single quotes; "
-                f"sweep plain values, or write a script and give `bash save.sh {placeholder}`"
+                "only as a program's argument or among commands such as touch and cp, and not in "
+                f"single quotes; write a script, and give `bash save.sh {placeholder}`"
             )
         variable = f"hpcai_value{number}"
         assignments += f"{variable}={shlex.quote(value)}; "

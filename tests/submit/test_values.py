@@ -42,6 +42,8 @@ def command_of(place, line, value):
         "echo \"it's time\" > {case}/'STOP'",
         "cd {case} && touch STOP",
         "bash save.sh {case}",
+        'timeout 10 truncate --size=0 "{case}/STOP" > /dev/null',
+        "printf stop > {case}/STOP",
         'input={case}/in; folder=$(dirname "$input"); touch "${folder}/STOP"',
     ],
 )
@@ -65,6 +67,7 @@ def test_a_value_stays_text_in_a_line_of_bash(line):
         '$BASH -c "echo {case}"',
         'flock lock -c "echo {case}"',
         "a=$(echo 1) eval echo {case}",
+        "command eval echo {case}",
         'echo "$(eval echo {case})"',
         "echo echo {case} | bash 2>&1",
         "echo echo {case} > made.sh; bash made.sh",
