@@ -28,7 +28,7 @@ def data_files(data: str, folder: str | None) -> list[Path]:
     if sources.uses_loader(spec):
         return [Path(urls.local_path(sources.place_of(spec, folder)))]
     if sources.form_of(spec) == "table":
-        tables, _ = sources.table_files(spec, Path(folder) if folder else None)
+        tables, _ = sources.table_files(spec, Path(folder) if folder else None, resumes=True)
         return [path for split in tables.values() for path in split]
     return list(sources.files(spec, Path(folder) if folder else None))
 

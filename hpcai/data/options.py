@@ -72,6 +72,7 @@ class DataOptions(NamedTuple):
         like: the inputs and the encoding of a checkpoint (see DataSpec.parse). The data get its
             order of columns, their kinds, scales and categories, its class numbers and its target's
             scale.
+        resumes: whether that checkpoint is resumed, so that a fingerprint checks the data.
         template: turns a conversation into text; None: a plain template.
         keeps_comments: see ReadingRules.
         sample_dim, lead, target_scale, test_fraction: as the options of training.
@@ -98,6 +99,7 @@ class DataOptions(NamedTuple):
     weight: str | None = None
     validation_if_small: Validation | None = None
     like: dict[str, Any] | None = None
+    resumes: bool = False
     template: ChatTemplate | None = None
     keeps_comments: bool = False
     sample_dim: str | None = None

@@ -80,7 +80,7 @@ def _read_table(spec: str, paths: list[Path], options: DataOptions) -> Dataset:
     """Read the table or the folder of tables of csv:PATH as a data set."""
     from hpcai.data.table.reader import read_tables  # here, since it imports Arrow
 
-    files, warnings = _tables_at(paths[0], options.like)
+    files, warnings = _tables_at(paths[0], options.like, options.resumes)
     dataset = read_tables(f"csv:{paths[0]}", files, options)
     if not paths[0].is_file() and dataset.encoding:
         from hpcai.data.loading.listing import listing_like
@@ -90,17 +90,20 @@ def _read_table(spec: str, paths: list[Path], options: DataOptions) -> Dataset:
 
 
 def table_files(
-    spec: str, folder: Path | None, like: dict[str, Any] | None = None
+    spec: str, folder: Path | None, like: dict[str, Any] | None = None, resumes: bool = False
 ) -> tuple[dict[str, list[Path]], list[str]]:
     """Return the files of csv:PATH by split (or under "all"), and warnings about other files.
 
     like: the encoding of a model, to get the files in the order of its run.
+    resumes: whether to accept that shards are absent.
     Raises: DataError.
     """
-    return _tables_at(files(spec, folder)[0], like)
+    return _tables_at(files(spec, folder)[0], like, resumes)
 
 
-def _tables_at(path: Path, like: dict[str, Any] | None) -> tuple[dict[str, list[Path]], list[str]]:
+def _tables_at(
+    path: Path, like: dict[str, Any] | None, resumes: bool
+) -> tuple[dict[str, list[Path]], list[str]]:
     """Return the tables of a file or folder by split, and warnings; see `table_files`."""
     if path.exists() and not path.is_dir():
         return {"all": [path]}, []
@@ -110,7 +113,7 @@ def _tables_at(path: Path, like: dict[str, Any] | None) -> tuple[dict[str, list[
     suffixes = [suffix + codec for suffix in SOURCES["csv:PATH"].suffixes for codec in _CODECS]
     # Beside other tables, .txt and .out are notes and logs. A pattern may name any file.
     for endings in suffixes, [".txt", ".out"], [".xvg" if path.is_dir() else ""]:
-        found, warnings = files_by_split(str(path), endings, listing_like(like))
+        found, warnings = files_by_split(str(path), endings, listing_like(like), resumes)
         if found:
             return {split: [*map(Path, paths)] for split, paths in found.items()}, warnings
     raise DataError(
@@ -460,7 +463,7 @@ def with_kind(spec: str, kind: str = "") -> str:
 
 def is_pattern(place: str) -> bool:
     """Return whether a path has wildcards, or a range such as {000..127}."""
-    return bool(re.search(r"[*?]|\{\d+\.\.\d+\}", place))
+    return bool(re.search(r"[*?]|\[.+\]|\{\d+\.\.\d+\}", place))
 
 
 def kind_by_suffix(name: str) -> str:

@@ -24,7 +24,8 @@ from hpcai.common.xp import Array, to_library
 from hpcai.data import sources
 from hpcai.data.dataset import Dataset, unseen_warnings
 from hpcai.data.encoding.array_scales import Scaler
-from hpcai.data.encoding.preprocessing import decode_labels
+from hpcai.data.encoding.channels import rearranged
+from hpcai.data.encoding.preprocessing import decode_labels, label_shape
 from hpcai.data.in_memory.arrays import as_frame, as_samples, is_frame, require_scale
 from hpcai.data.in_memory.rank_rows import require_no_shards
 from hpcai.errors import CheckpointError, HpcaiError, RankFailed, StallError, UsageError
@@ -36,6 +37,7 @@ from hpcai.parallel.predictor import Predictor
 from hpcai.train import loop
 from hpcai.train.builders import device, parts, user_objects
 from hpcai.train.builders.teacher import flat_parameters
+from hpcai.train.given_order import GivenOrder, given_orders, in_given_order
 from hpcai.train.history import Progress
 from hpcai.train.named_inputs import with_all_inputs, with_place_rule
 from hpcai.train.options import own_name, parser
@@ -217,7 +219,16 @@ class Trained:
                 gives them.
         Raises: UsageError, DataError.
         """
-        return np.concatenate([*self._scores(self._rows(x))])
+        samples, orders = self._inputs(x)
+        scores = np.concatenate([*self._scores(self._rows(samples))])
+        label = (self.data.encoding or {}).get("label") or {}
+        if not orders or scores[0].size != np.prod(shape := label_shape(label)):
+            return scores
+        fields = rearranged(scores.reshape(len(scores), *shape), label, for_model=False)
+        fields = in_given_order(fields, label, orders)
+        if not orders[0].is_transposed:
+            fields = rearranged(fields, label, for_model=True)
+        return fields.reshape(scores.shape)
 
     def _scores(self, rows: Array) -> Iterator[Array]:
         """Yield the scores batch by batch, since those of all rows may not fit into memory."""
@@ -244,11 +255,17 @@ class Trained:
         Raises: UsageError for samples of another shape; DataError for other columns or another
             scale.
         """
-        rows = self._rows(x)
-        label = (self.data.encoding or {}).get("label")
-        return np.concatenate(
-            [decode_labels(y, self.data.classes, label) for y in self._scores(rows)]
-        )
+        samples, orders = self._inputs(x)
+        label = (self.data.encoding or {}).get("label") or {}
+        batches = self._scores(self._rows(samples))
+        values = np.concatenate([decode_labels(y, self.data.classes, label) for y in batches])
+        return in_given_order(values, label, orders)
+
+    def _inputs(self, x: Any) -> tuple[Any, list[GivenOrder]]:
+        """Return named arrays as one, and the order that they give the cells of each target."""
+        encoding = self.data.inputs | (self.data.encoding or {})
+        samples, index = with_all_inputs(x, with_place_rule(encoding, self.options.model))
+        return samples, given_orders(index, encoding)
 
     def _rows(self, samples: Any) -> Array:
         """Return the samples as the first layer takes them: checked, scaled and reshaped.
@@ -261,8 +278,7 @@ class Trained:
             )
         dtype = np.float64 if self.options.dtype == "f64" else np.float32
         encoding = self.data.encoding or {}
-        described = with_place_rule(self.data.inputs | encoding, self.options.model)
-        samples = as_frame(with_all_inputs(samples, described))
+        samples = as_frame(samples)
         if encoding.get("columns") and is_frame(samples):
             from hpcai.data.table.apply import frame_chunk  # here, since it imports Arrow
 

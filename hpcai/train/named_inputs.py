@@ -6,7 +6,7 @@ import copy
 import sys
 import warnings
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -15,8 +15,12 @@ from hpcai.common.text import name_list
 from hpcai.data.encoding.channels import channels_in
 from hpcai.data.encoding.spec import DataSpec, match_columns
 from hpcai.data.in_memory.arrays import as_array, as_frame, is_frame
+from hpcai.data.in_memory.labeled_cells import require_cells
 from hpcai.errors import DataError
 from hpcai.train.reporting.field_scores import target_variables
+
+if TYPE_CHECKING:
+    from hpcai.data.loading.index import SourceIndex
 
 
 def is_xarray(data: Any, encoding: Mapping[str, Any], names: Sequence[str] = ()) -> bool:
@@ -91,10 +95,23 @@ def axes_to_predict(encoding: Mapping[str, Any], labeled: bool) -> dict[str, Any
     return axes | {"predicts": True, "targets": axes["targets"] if labeled else []}
 
 
-def _read(data: Any, encoding: Mapping[str, Any], names: Sequence[str]) -> dict[str, Any]:
-    """Return xarray's variables as the model's files had them, with the samples in their order.
+def with_identifiers(data: Any, encoding: Mapping[str, Any]) -> Any:
+    """Return a Dataset with its stations' ids as coordinates, and other data as they are."""
+    from hpcai.data.loading.xarray_storage import identifiers_in
 
-    Not collective. Raises: DataError.
+    if not hasattr(data, "set_coords"):
+        return data
+    return data.set_coords(
+        [x for x in identifiers_in(data) if x not in encoding["axes"]["variables"]]
+    )
+
+
+def _read(
+    data: Any, encoding: Mapping[str, Any], names: Sequence[str]
+) -> tuple[dict[str, Any], SourceIndex]:
+    """Return xarray's variables as the model's files had them, and their index.
+
+    The samples keep their order. Not collective. Raises: DataError.
     """
     # Imported here, since other data need none of these modules.
     from hpcai.data.loading import feed, file_source, index, loader
@@ -102,6 +119,7 @@ def _read(data: Any, encoding: Mapping[str, Any], names: Sequence[str]) -> dict[
     from hpcai.data.loading.xarray_storage import PLACE, XarrayStorage
 
     if isinstance(data, Mapping):
+        data = with_identifiers(data, encoding)
         given = [*data]
         is_any_input = not (given[1:] or names[1:]) and "x" in (*given, *names)
         chosen = given if is_any_input else match_columns(names, given, "the Dataset")
@@ -124,7 +142,7 @@ def _read(data: Any, encoding: Mapping[str, Any], names: Sequence[str]) -> dict[
     if along[1:]:
         rows = rows.reshape([widest.sizes[dim] for dim in along])
         rows = rows.transpose([along.index(dim) for dim in widest.dims if dim in along]).ravel()
-    return source.values(rows)
+    return source.values(rows), samples
 
 
 def with_all_targets(y: Any, encoding: Mapping[str, Any]) -> Any:
@@ -134,20 +152,26 @@ def with_all_targets(y: Any, encoding: Mapping[str, Any]) -> Any:
     names = [*target_variables(spec)] if channels else []
     if not (channels and is_xarray(y, encoding, names)):
         return y
-    columns = _read(y, encoding, names)
+    columns, _ = _read(y, encoding, names)
     return channels.stack([columns[name] for name in names])
 
 
-def with_all_inputs(x: Any, encoding: Mapping[str, Any]) -> Any:
+def with_all_inputs(x: Any, encoding: Mapping[str, Any]) -> tuple[Any, SourceIndex | None]:
     """Return named arrays as one, in the model's order. Raises: DataError.
 
-    An object of xarray is read as its file would be.
+    An object of xarray is read as its file would be, and comes with the index of that file.
     """
-    if is_xarray(x, encoding):
-        from hpcai.data.loading.encoders import stacked
+    if not is_xarray(x, encoding):
+        require_cells("x", x, encoding)
+        return _stacked_by_name(x, encoding), None
+    from hpcai.data.loading.encoders import stacked
 
-        names = encoding["input_arrays"]
-        return stacked(_read(x, encoding, names), names, channels_in(encoding))
+    names = encoding["input_arrays"]
+    columns, index = _read(x, encoding, names)
+    return stacked(columns, names, channels_in(encoding)), index
+
+
+def _stacked_by_name(x: Any, encoding: Mapping[str, Any]) -> Any:
     fields = encoding.get("input_arrays", ())
     if fields and isinstance(x, Mapping):
         names = match_columns(fields, [*x], "x")

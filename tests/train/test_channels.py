@@ -253,17 +253,19 @@ def test_an_object_of_xarray_is_treated_as_its_file():
     turned = data.sortby("lat").transpose("lon", "time", "lat").assign_attrs(odd=None)
     of_file = predicted_file("a.nc")
     xr.testing.assert_identical(predicted_file(turned), of_file)
-    np.testing.assert_allclose(trained.predict(turned), of_file.soil, rtol=1e-6)
+    as_given = of_file.soil.sortby("lat").transpose("time", "lon", "lat")
+    np.testing.assert_allclose(trained.predict(turned), as_given, rtol=1e-6)
     with pytest.raises(DataError, match="expected the units K"):
         trained.predict(data.assign(air=data.air.assign_attrs(units="degC")))
-    np.testing.assert_allclose(trained.predict(dict(turned)), of_file.soil, rtol=1e-6)
+    np.testing.assert_allclose(trained.predict(dict(turned)), as_given, rtol=1e-6)
     days = [9, 2, 5]
     np.testing.assert_allclose(trained.predict(data.isel(time=days)), of_file.soil[days], 1e-6)
     assert predict((turned, turned.soil)).summary == predict("a.nc").summary
     packed = (data.air * 100).round().astype("i4").assign_attrs(scale_factor=0.01)
     np.testing.assert_allclose(trained.predict(data.assign(air=packed)), of_file.soil, atol=0.05)
     single = fit("a.nc", label_column="soil", input_columns=["air"])
-    np.testing.assert_array_equal(single.predict(turned.air), single.predict(data.air.values))
+    in_training = single.predict(data.air.values)
+    np.testing.assert_array_equal(single.predict(turned.air), in_training[:, ::-1].swapaxes(1, 2))
 
 
 def test_tiles_never_get_the_coordinates_of_another(tmp_path):

@@ -198,6 +198,54 @@ def test_a_stored_run_on_tiles_and_on_a_part_of_a_series_resumes(tmp_path, monke
         train("*.nc", run_dir="new")
 
 
+@pytest.mark.parametrize("label", ["soil", "soil,wind"])
+def test_predictions_without_coordinates_have_the_order_of_the_data(tmp_path, label):
+    data = stations(id=range(6)).assign(wind=lambda data: 2 * data.air)
+    run = train(data, label_column=label)
+    given = data.isel(station=SHUFFLED)
+    np.testing.assert_array_equal(run.predict(given), run.predict(data)[:, SHUFFLED])
+    scores = run.scores(data).reshape(12, 6, -1)
+    np.testing.assert_array_equal(run.scores(given), scores[:, SHUFFLED].reshape(12, -1))
+    given[["air", "wind"]].to_netcdf("a.nc")
+    predict("a.nc", output="a.npz", labels=False)
+    for columns in np.load("a.npz"), predict(given).columns, predict((given, None)).columns:
+        np.testing.assert_allclose(next(iter(columns.values())), given.soil, atol=15)
+    mixed = write(tmp_path / "mixed", [data, given.assign_coords(time=data.time + 12)])
+    with pytest.raises(DataError, match="expected station in the order of .* write FILE.nc"):
+        predict(mixed, output="a.csv")
+    assert_lies_on(predicted_file(mixed).soil[:12], data.soil)
+
+
+def test_a_pair_of_dataarrays_refuses_other_stations():
+    data = stations(station=range(6))
+    pair = data.air, data.soil
+    run = fit(pair, "mlp", hidden=(2,), epochs=1)
+    np.testing.assert_array_equal(run.predict(data.air), run.predict(data.air.values))
+    for other in stations(station=range(1, 7)).air, data.air.isel(station=SHUFFLED):
+        for refuse in run.predict, predict, lambda x: hpcai.data.from_arrays(*pair, x, data.soil):
+            with pytest.raises(DataError, match="expected the station of training"):
+                refuse(other)
+    fit(pair, "mlp", hidden=(2,), epochs=2, resume="auto")
+    with pytest.raises(DataError, match="expected the station of training"):
+        predict(other)
+
+
+@pytest.mark.parametrize("in_file", [False, True])
+def test_a_variable_with_a_cf_role_names_the_stations(in_file):
+    def named(ids):
+        return stations().assign(code=("station", [*ids], {"cf_role": "timeseries_id"}))
+
+    data, other = named(range(6)), named(range(1, 7))
+    data.to_netcdf("a.nc")
+    other.to_netcdf("b.nc")
+    run = train("a.nc" if in_file else data)
+    for refuse in run.predict, predict, lambda _: predict("b.nc"):
+        with pytest.raises(DataError, match="give --ignore-columns code "):
+            refuse(other)
+    assert predict("b.nc", ignore_columns="code").rows == 12
+    assert_lies_on(predicted_file(data.isel(station=SHUFFLED)).soil, data.set_coords("code").soil)
+
+
 def test_an_ignored_number_leaves_the_matching_to_the_ids():
     data = stations(station=range(6), id=range(10, 16))
     train(data)
@@ -273,7 +321,9 @@ def test_dims_pair_up_by_whole_names_and_attributes():
     run = train(data)
     expected = run.predict(data)
     turned = data.sortby("lat").transpose("time", "lon", "lat")
-    np.testing.assert_array_equal(run.predict(turned.rename(lat="b", lon="a")), expected)
+    np.testing.assert_array_equal(
+        run.predict(turned.rename(lat="b", lon="a")), expected[:, ::-1].swapaxes(1, 2)
+    )
 
     square = field("air", [4, 3, 2, 1]).assign(soil=lambda data: data.air).drop_vars(["lat", "lon"])
     run = train(square.rename(lat="lattice", lon="along"))

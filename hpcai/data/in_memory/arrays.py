@@ -29,6 +29,7 @@ from hpcai.data.encoding.preprocessing import (
     require_finite,
 )
 from hpcai.data.encoding.spec import DataSpec, label_like, match_columns
+from hpcai.data.in_memory import labeled_cells
 from hpcai.data.options import DataOptions
 from hpcai.data.source import take_samples, unmasked
 from hpcai.data.validation import Validation, split_off_validation, validation_split
@@ -546,10 +547,17 @@ def user_dataset(
             f"{name}: validation must be a pair (x, y), or "
             f"hpcai.data.validation.Validation(fraction, seed), got {type(validation).__name__}"
         )
+    cells = {labeled_cells.FIELD: labeled_cells.described(x)}
+    if not options.resumes:
+        labeled_cells.require_cells(f"{name}: x", x, options.like or {})
+        for key in "x_test", "x_validation":
+            labeled_cells.require_cells(f"{name}: {key}", parts.get(key), cells)
     for key, value in parts.items():
         order = (columns or ()) if key in ("x_test", "x_validation") else None
         parts[key] = as_array(name, key.removesuffix("_train"), value, order, options.impute)
     dataset = raw_dataset(name, parts, options)
+    if cells[labeled_cells.FIELD]:
+        dataset = dataset._replace(encoding=(dataset.encoding or {}) | cells)
     if columns is None or len(columns) > MAX_ENCODED_COLUMNS:
         return dataset
     return dataset._replace(encoding=(dataset.encoding or {}) | {"names": columns})

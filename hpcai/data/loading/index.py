@@ -60,7 +60,8 @@ class Broken(NamedTuple):
         """Return the error for a user who does not skip."""
         skipping = "skip_broken=True of a loader, or --skip-broken of train and data shard"
         return DataError(
-            f"{self.place} is broken: {self.reason}; replace it, or skip it with {skipping}"
+            f"{self.place} is broken: {self.reason}; replace it, leave it out of a pattern, or "
+            f"skip it with {skipping}"
         )
 
 

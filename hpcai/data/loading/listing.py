@@ -5,11 +5,12 @@ from __future__ import annotations
 import bisect
 import collections
 import fnmatch
+import functools
 import glob
 import itertools
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from hpcai.common.text import common_prefix, counted, name_list, printable, short_repr
@@ -52,6 +53,9 @@ _UNFINISHED = re.compile(
     r"(.*)\.(part|partial|incomplete|crdownload|xz|zip|7z|gz|bz2|zstd?|lz4)", re.IGNORECASE
 )
 """The name of a file that is still being downloaded, or that is yet to be unpacked."""
+
+_NO_FOLDER_OF_SAMPLES = re.compile(r"latest|last|current|best|.*\.[a-z]\w*", re.IGNORECASE)
+"""The name of a link that stands for one of its neighbors, or for a file."""
 
 _TABLE_LOG = re.compile(r"/(_delta_log/|\.hoodie(/|$)|metadata/[^/]*\.metadata\.json$)")
 _RANGE = re.compile(r"\{(\d+)\.\.(\d+)\}")
@@ -152,7 +156,7 @@ class Listing:
         self._drop_packed_copies()
         self._follow_totals()
         self.files = with_splits(self.files, by_folder)
-        self._gaps += self._in_scope(records.absent_by_number(self.files))
+        self._follow_numbers()
         if self.format_class is NamedArrays:
             self.files = NamedArrays(storage, options).with_inner_splits(self.files)
         self.partitions = partitions.columns_of(self.files)
@@ -282,7 +286,7 @@ class Listing:
                 self.missing[file.name] = "expected a file, got a link that leads nowhere"
         names = {unpacked_name(file.name) for file in self.files}
         for file in self.left_out.get(self._other_type, ()):
-            if file.path in dangling:
+            if file.path in dangling and self._may_be_folder_of_samples(file):
                 self._refuse(f"{file.path} is a link that leads nowhere; restore or remove it")
             match = _UNFINISHED.fullmatch(file.name)
             if not match or unpacked_name(match[1]) in names:
@@ -293,6 +297,15 @@ class Listing:
                     f"{file.path}: expected {self.format_class.name}, got a packed or unfinished "
                     "file; unpack or finish it, or choose the other files by a pattern"
                 )
+
+    def _may_be_folder_of_samples(self, link: DataFile) -> bool:
+        """Return whether a link is named like a year or a split, or lies beside such folders."""
+        if _NO_FOLDER_OF_SAMPLES.fullmatch(link.basename):
+            return False
+        if link.basename[0].isdigit() or splits_named(link.basename):
+            return True
+        folder = link.name.removesuffix(link.basename)
+        return any(fnmatch.fnmatchcase(x.name, f"{glob.escape(folder)}*/*") for x in self.files)
 
     def _refuse(self, message: str) -> None:
         """Raise DataError, unless the files are those of a resumed run."""
@@ -334,7 +347,7 @@ class Listing:
                 name for name in record.entries if name not in present and name not in dropped
             )
             for file in self._in_scope((record.file, name) for name in absent):
-                self._add_missing(file, f"which {record.file.path} lists")
+                self._add_missing(file, f"which {record.file.path} lists", example="")
         for reason in sorted(set(stale.values())):
             self._drop(
                 reason,
@@ -344,10 +357,31 @@ class Listing:
     def _follow_totals(self) -> None:
         """Note the shards that a series such as 00003-of-00008 lacks."""
         unnamed = [file for file in self.files if self._places[file.path] != location(file.path)]
-        for file in self._in_scope(records.absent_by_total(unnamed, self._refuse)):
-            self._add_missing(file, "which the names of the others state")
+        present = {file.name for file in unnamed}
+        example = functools.cache(lambda file: records.range_from(file.name, present))
+        for neighbor, name in records.absent_by_total(unnamed, self._refuse):
+            part = neighbor.path.removesuffix(neighbor.name) + example(neighbor)
+            for file in self._in_scope([(neighbor, name)]):
+                self._add_missing(file, "which the names of the others state", part)
 
-    def _in_scope(self, absent: Iterator[tuple[DataFile, str]]) -> list[DataFile]:
+    def _follow_numbers(self) -> None:
+        """Note the gaps in a series such as part-00003. Of a folder's shards none may be absent."""
+        # Spark marks a complete folder, and writes no file for an empty partition.
+        complete = {os.path.dirname(x.path) for x in self.notes if x.basename == "_SUCCESS"}
+        for neighbor, name, counts_shards in records.absent_by_number(self.files):
+            is_in_folder = location(neighbor.path).startswith(f"{self._places[neighbor.path]}/")
+            is_needed = is_in_folder and os.path.dirname(neighbor.path) not in complete
+            for file in self._in_scope([(neighbor, name)]):
+                if counts_shards and is_needed:
+                    ending = unpacked_name(name).rpartition(".")[2]
+                    pattern = f"{neighbor.path.removesuffix(neighbor.name)}**/*.{ending}"
+                    pattern += name.removeprefix(unpacked_name(name))
+                    missing = file._replace(split=neighbor.split)
+                    self._add_missing(missing, "which the numbers of the others imply", pattern)
+                else:
+                    self._gaps.append(file)
+
+    def _in_scope(self, absent: Iterable[tuple[DataFile, str]]) -> list[DataFile]:
         """Return the absent files that the user's path or pattern would have matched.
 
         Args:
@@ -363,14 +397,18 @@ class Listing:
                 files.append(DataFile(path, name, size=0))
         return files
 
-    def _add_missing(self, file: DataFile, reason: str) -> None:
-        """Note an absent shard, which is broken for those who read its split."""
+    def _add_missing(self, file: DataFile, reason: str, example: str) -> None:
+        """Note an absent shard, which is broken for those who read its split.
+
+        example: a pattern or a range of shards that exist, if one is known.
+        """
         if self._options.resumes and self.format_class is not Mds:
             self._gaps.append(file)
         elif file.name not in self.missing:
+            such_as = example and f" such as '{example}'"
             self.missing[file.name] = (
-                f"expected this file, {reason}, got none (to take only some shards, give a pattern "
-                "or a range such as {00000..00002} that does not match it)"
+                f"expected this file, {reason}, got none (to take only some shards, name them in a "
+                f"list, or by a range or pattern{such_as})"
             )
             self.files.append(file)
 
@@ -471,7 +509,7 @@ def _padded_name(file: DataFile) -> str:
 
 
 def files_by_split(
-    place: str, suffixes: Sequence[str], rule: str = BY_NUMBER
+    place: str, suffixes: Sequence[str], rule: str = BY_NUMBER, resumes: bool = False
 ) -> tuple[dict[str, list[str]], list[str]]:
     """Return the tables with these suffixes by split (or under "all"), and warnings about others.
 
@@ -482,7 +520,7 @@ def files_by_split(
         (FileFormat,),
         {"name": "tables", "suffixes": tuple(suffixes), "skips_unwanted": True},
     )
-    options = ReadOptions(block_limit=0, listing=rule)
+    options = ReadOptions(block_limit=0, listing=rule, resumes=resumes)
     listing = Listing([place], options, Storage(), format_class)
     for file in listing.files:
         if file.name in listing.missing:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import collections
 import json
+import math
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from typing import NamedTuple
 
 from hpcai.common.text import one_line
@@ -19,13 +20,24 @@ from hpcai.errors import DataError
 
 _STATE = "state.json"
 _OF_TOTAL = re.compile(
-    r"(?P<prefix>.*)(?<!\d)(?P<number>\d{1,6})[-_. ]?(?i:of)[-_. ]?(?P<total>\d{1,6})"
+    r"(?P<prefix>.*)(?<!\d)(?P<number>\d{1,6})(?i:of|[-_. ]of[-_. ])(?P<total>\d{1,6})"
     r"(?:-[0-9a-f]{16})?(?!\d)(?P<suffix>[^/]*)"
 )
-"""The name of a file or a folder that states its number and the total."""
+"""The name of a file or a folder that states its number and the total.
+
+In run1_OF12 the word belongs to the second number alone, which is a version.
+"""
 
 _YEAR = re.compile(r"(19|20)\d\d")
 _NUMBERED = re.compile(r"(?P<prefix>.*?)(?<!\d)(?P<number>\d{1,9})(?P<suffix>\.[^/]*)")
+_BEFORE_A_TIME = re.compile(
+    r"((?<!\d)(19|20)\d\d(\D?\d\d){0,3}"
+    r"|(?<![a-z])([dfht]|it|iter|(time)?step|time"
+    r"|hour|day|doy|week|month|year|epoch|frame))\W?_?$",
+    re.IGNORECASE,
+)
+"""The end of a prefix whose number is a date or a step, of which any may be absent."""
+
 _STREAM_END = b"\xff\xff\xff\xff\0\0\0\0"
 
 Entries = dict[str, int | None]
@@ -203,10 +215,26 @@ def _series_with_totals(files: Iterable[DataFile], report: Callable[[str], None]
     return list(series.values())
 
 
-def absent_by_number(files: list[DataFile]) -> Iterator[tuple[DataFile, str]]:
+def range_from(name: str, present: Container[str]) -> str:
+    """Return a name with the range of the shards that follow it without a gap; "" without a total.
+
+    >>> range_from("a-00-of-04.tar", {"a-00-of-04.tar", "a-01-of-04.tar", "a-03-of-04.tar"})
+    'a-{00..01}-of-04.tar'
+    """
+    match = _OF_TOTAL.match(name)
+    if not match:
+        return ""
+    first = match["number"]
+    last = int(first)
+    while _renumbered(name, match, last + 1) in present:
+        last += 1
+    return f"{match['prefix']}{{{first}..{last:0{len(first)}}}}{name[match.end('number') :]}"
+
+
+def absent_by_number(files: list[DataFile]) -> Iterator[tuple[DataFile, str, bool]]:
     """Like `absent_by_total`, for a few gaps in a series such as a-000, a-001.
 
-    Splits may divide one series among them.
+    Splits may divide one series among them. The third value says whether the numbers count shards.
     """
     series: dict[tuple[str, str], list[tuple[int, DataFile]]] = collections.defaultdict(list)
     for file in files:
@@ -225,9 +253,21 @@ def absent_by_number(files: list[DataFile]) -> Iterator[tuple[DataFile, str]]:
         is_mostly_complete = first <= 1 and last < 2 * len(members)
         match = _NUMBERED.fullmatch(members[first].name)
         if is_mostly_complete and match:
+            counts_shards = _counts_shards(match, sorted(members))
             for number in range(first, last):
                 if number not in members:
-                    yield members[first], _renumbered(match[0], match, number)
+                    yield members[first], _renumbered(match[0], match, number), counts_shards
+
+
+def _counts_shards(first: re.Match[str], numbers: list[int]) -> bool:
+    """Return whether numbers have leading zeros, and are no dates and no steps."""
+    prefix = first["prefix"]
+    digits = len(first["number"])
+    if digits > 1 and re.search(r"(?i)(part|shard|chunk)\W?_?$", prefix):
+        return True
+    may_be_day = digits == 2 and not os.path.basename(prefix)
+    stride = math.gcd(*(number - numbers[0] for number in numbers))
+    return digits > 1 and stride == 1 and not may_be_day and not _BEFORE_A_TIME.search(prefix)
 
 
 def _renumbered(name: str, match: re.Match[str], number: int) -> str:

@@ -182,7 +182,10 @@ class Storage:
         timeout_s: the timeout of one request to a URL.
         accepted: by path, a newer version that was found to have the same content.
         has_warned: whether the user has been warned about a modified file.
+        identifiers: the variables that have a cf_role which their file does not state.
     """
+
+    identifiers: tuple[str, ...] = ()
 
     def __init__(self, timeout_s: float = 30.0):
         self.timeout_s = timeout_s

@@ -27,12 +27,13 @@ _UNWRITABLE = TypeError, ValueError, NotImplementedError, RuntimeError
 class XarrayStorage(Storage):
     """Has one file, at PLACE."""
 
-    def __init__(self, content: bytes):
+    def __init__(self, content: bytes, identifiers: tuple[str, ...] = ()):
         super().__init__()
         self.content = content
+        self.identifiers = identifiers
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return XarrayStorage, (self.content,)
+        return XarrayStorage, (self.content, self.identifiers)
 
     @classmethod
     def of(cls, dataset: Any, rules: Collection[str] = ()) -> XarrayStorage:
@@ -57,7 +58,7 @@ class XarrayStorage(Storage):
                     _write_converted(plain, path)
             except (*_UNWRITABLE, ImportError) as error:
                 raise DataError(f"expected a Dataset that to_netcdf can write: {error}") from None
-            return cls(path.read_bytes())
+            return cls(path.read_bytes(), (*identifiers_in(dataset),))
 
     def find(self, place: str) -> list[FoundFile]:
         """See Storage."""
@@ -69,6 +70,11 @@ class XarrayStorage(Storage):
 
     def if_modified(self, file: DataFile, force: bool) -> None:
         """See Storage."""
+
+
+def identifiers_in(dataset: Any) -> list[str]:
+    """Return the variables that name stations, profiles or trajectories, as CF marks them."""
+    return [name for name in dataset if str(dataset[name].attrs.get("cf_role")).endswith("_id")]
 
 
 def _write_converted(dataset: Any, path: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -17,7 +18,7 @@ from hpcai.common.xp import Array
 from hpcai.data.dataset import Chunk, ReadChunk, merged_unseen
 from hpcai.data.encoding.channels import channels_in
 from hpcai.data.encoding.spec import LABELS, DataSpec, choose_label, column_positions, match_columns
-from hpcai.data.loading import encoders, fitting, held_out, listing
+from hpcai.data.loading import encoders, fitting, held_out, listing, survey
 from hpcai.data.loading.columns import FileColumn
 from hpcai.data.loading.encoders import Columns
 from hpcai.data.loading.feed import Feed
@@ -104,9 +105,14 @@ def find_rows(
         token_dtype = encoders.token_dtype(encoding["classes"])
         options = options._replace(context=context, token_dtype=token_dtype)
     choose = (lambda found: [ALL]) if subset == "all" else listing.each_split
-    indexes = build_splits(
-        listing.source_paths(place), options, storage or Storage(), ranks, choose
-    )
+
+    def scan(**changes: Any) -> Mapping[str, SourceIndex]:
+        changed = copy.deepcopy(options)._replace(**changes)  # a scan adds to the axes
+        return build_splits(
+            listing.source_paths(place), changed, storage or Storage(), ranks, choose
+        )
+
+    indexes = scan() if subset == "all" else _as_in_training(scan, record, ranks)
     first_index = next(iter(indexes.values()))
     if ranks.rank == 0:
         for warning in first_index.warnings:
@@ -115,6 +121,24 @@ def find_rows(
     if unread and keep:
         index = _with_kept_files(index, keep, ranks)
     return FileRows(index, is_subset=index.original_starts is not None, memory=memory)
+
+
+def _as_in_training(
+    scan: Callable[..., Mapping[str, SourceIndex]], record: Mapping[str, Any], ranks: WorkGroup
+) -> Mapping[str, SourceIndex]:
+    """Return the splits, without broken or absent parts if training lacked the same. Collective."""
+    if record.get("skips_broken"):
+        found = scan(skip_broken=True)
+        return {split: survey.intact_index(index, ranks, []) for split, index in found.items()}
+    try:
+        return scan()
+    except DataError:
+        with contextlib.suppress(DataError):
+            indexes = scan(resumes=True)
+            test = ranks.on_root(lambda: held_out.identity_of(_split(indexes, "test", record)))
+            if test == record.get("test"):
+                return indexes
+        raise
 
 
 def is_kept(name: str, keep: Sequence[str]) -> bool:

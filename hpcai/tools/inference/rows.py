@@ -34,6 +34,7 @@ from hpcai.train.named_inputs import (
     is_xarray,
     with_all_inputs,
     with_all_targets,
+    with_identifiers,
     with_place_rule,
 )
 
@@ -76,6 +77,7 @@ class PartedData(NamedTuple):
         kept: the columns of a table that go into the output, as Arrow arrays without rows.
         style: how a CSV file is written.
         source: the index of the files, if the loader reads them.
+        in_memory: that of xarray's objects which have become plain arrays.
         sample_coordinates: returns those of the rows, if named; see `sample_times`.
         grid: returns the coordinates of a variable's cells, if the files name their dims.
     """
@@ -87,6 +89,7 @@ class PartedData(NamedTuple):
     kept: Mapping[str, Any] = {}
     style: CsvStyle = CsvStyle()
     source: SourceIndex | None = None
+    in_memory: SourceIndex | None = None
     sample_coordinates: Callable[..., dict[str, Any]] = lambda auxiliary=False: {}
     grid: Callable[[str], dict[str, Any]] | None = None
 
@@ -140,6 +143,7 @@ def _model_variables(data: Any, encoding: Mapping[str, Any], selection: RowSelec
     """Return xarray's variables without those that a model neither takes nor predicts."""
     from hpcai.tools.inference.file_rows import is_kept
 
+    data = with_identifiers(data, encoding)
     inputs = encoding["input_arrays"]
     if not isinstance(data, Mapping) or -1 in column_positions(inputs, [*map(str, data)]):
         return data
@@ -319,7 +323,7 @@ def _open_in_memory(data: Any, restored: Restored, selection: RowSelection) -> P
     """Open x or a pair (x, y), where x is an array or a DataFrame."""
     is_pair = isinstance(data, tuple) and len(data) == 2
     x, y = data if is_pair else (data, None)
-    x = with_all_inputs(x, restored.encoding)
+    x, index = with_all_inputs(x, restored.encoding)
     if restored.encoding.get("columns"):
         frame = as_frame(x)
         if is_frame(frame):
@@ -334,7 +338,7 @@ def _open_in_memory(data: Any, restored: Restored, selection: RowSelection) -> P
     if y is not None:
         named["y"] = as_array("data", "y", with_all_targets(y, restored.encoding), impute=True)
     count, take = _open_arrays("data", named, restored, selection)
-    return PartedData(_split_into_parts(count, take, restored))
+    return PartedData(_split_into_parts(count, take, restored), in_memory=index)
 
 
 def _one_or_all(files: Mapping[str, Sequence[Path]]) -> Any:
@@ -462,8 +466,8 @@ def _open_archive(
     elif selection.subset != "all":
         selected = _selected_rows(len(named["x"]), selection)
         named = {key: array[selected] for key, array in named.items()}
-    named = named | {"x": with_all_inputs(named["x"], restored.encoding)}
-    return _open_arrays(name, named, restored, selection)
+    x, _ = with_all_inputs(named["x"], restored.encoding)
+    return _open_arrays(name, named | {"x": x}, restored, selection)
 
 
 def _open_arrays(

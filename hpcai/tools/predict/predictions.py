@@ -32,6 +32,7 @@ from hpcai.tools.predict import confusion, netcdf
 from hpcai.tools.predict.parts import FolderStore
 from hpcai.tools.predict.tally import MemoryStore, summarize
 from hpcai.tools.predict.work import PredictionJob
+from hpcai.train.given_order import given_orders
 from hpcai.train.named_inputs import is_xarray
 from hpcai.train.reporting import field_plot
 
@@ -168,7 +169,11 @@ def _predict(
     plot: str | Path | None,
 ) -> Predictions:
     comm = restored.mesh.world
-    work = PredictionJob(restored, open_on_all(comm, data, restored, selection), top)
+    opened = open_on_all(comm, data, restored, selection)
+    has_coordinates = output is not None and Path(output).suffix == ".nc"
+    index = opened.source or opened.in_memory
+    orders = [] if has_coordinates else given_orders(index, restored.encoding)
+    work = PredictionJob(restored, opened, top, orders)
     if source := work.data.source:
         comm.on_root(lambda: input_files.require_unlisted(outputs, source))
     draws_field = field_plot.is_field(DataSpec.parse(restored.encoding))
@@ -221,6 +226,7 @@ def _open_store(work: PredictionJob, output: str | Path) -> FolderStore:
     # The split of the model changes the rounding; the number of replicas does not.
     identity = [work.restored.digest, work.data.identity, work.top, mesh.sizes[1:]]
     identity += [column.array.shape for column in work.empty_columns if column.array.ndim > 1]
+    identity += work.orders
     if work.field:  # the parts hold sums of this kind
         identity.append(work.field.pooled)
     path = Path(output)

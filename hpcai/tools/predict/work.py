@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -22,6 +22,7 @@ from hpcai.tools.inference.model import Restored
 from hpcai.tools.inference.rows import PartedData
 from hpcai.tools.predict.formats import OutputColumn
 from hpcai.tools.predict.tally import PartStore, PredictedPart
+from hpcai.train.given_order import GivenOrder
 from hpcai.train.reporting import field_scores
 
 _NARROW = 1000
@@ -32,12 +33,16 @@ class PredictionJob:
     """Predicts some data with a restored model.
 
     top: how many classes to list with their probabilities.
+    orders: that of each target's cells, if it is not the order of training.
     """
 
-    def __init__(self, restored: Restored, data: PartedData, top: int):
+    def __init__(
+        self, restored: Restored, data: PartedData, top: int, orders: Sequence[GivenOrder] = ()
+    ):
         self.restored = restored
         self.data = data
         self.top = top
+        self.orders = orders
         self.comm = restored.mesh.world
         self.replica = replica_mesh(restored.mesh).world
         self.classes = restored.inputs.classes
@@ -162,6 +167,8 @@ class PredictionJob:
                 f"prediction_{name}": part
                 for name, part in field_scores.by_variable(values, self.label).items()
             }
+        for name, order in zip([*named], self.orders, strict=False):
+            named[name] = order.applied(named[name])
         return [OutputColumn(name, part, is_narrow=self._is_narrow) for name, part in named.items()]
 
     def _class_columns(self, logits: Array) -> list[OutputColumn]:

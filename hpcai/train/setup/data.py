@@ -69,6 +69,7 @@ def load_local(settings: TrainingSettings, fits_scales: bool = True) -> Dataset:
         rules = rules._replace(encoding=settings.encoding or rules.encoding)
         data_options = settings.reading._replace(
             like=migration.encoding_of(resumed or parent),
+            resumes=bool(resumed),
             encoding=rules.encoding or None,
             keeps_comments=rules.keeps_comments,
         )

@@ -108,7 +108,7 @@ def dataset(
     Raises: UsageError, DataError, on all ranks.
     """
     # Imported here, since other runs need none of these modules.
-    from hpcai.data.loading import fitting, listing, training
+    from hpcai.data.loading import fitting, held_out, listing, training
     from hpcai.data.loading.formats.format import ALPHABETICAL, UNFILTERED
     from hpcai.data.loading.formats.named_arrays import NamedArrays
     from hpcai.train.setup import sample_times
@@ -176,6 +176,8 @@ def dataset(
     )
     warnings += sample_times.shared(train_source.feed.index, parts[1].feed.index)
     result = training.dataset_of(parts, options, tokenizer)
+    if settings.skip_broken and held_out.FILES in (result.encoding or {}):
+        result.encoding[held_out.FILES]["skips_broken"] = True  # type: ignore[index]
     return result._replace(warnings=(*warnings, *result.warnings), notes=(*result.notes, *notes))
 
 

@@ -4,8 +4,10 @@ import gzip
 import hashlib
 import json
 import lzma
+import re
 import shutil
 import struct
+import warnings
 
 import numpy as np
 import pyarrow as pa
@@ -15,6 +17,7 @@ import pytest
 import hpcai
 from hpcai.comm import threads
 from hpcai.comm.work_group import WorkGroup
+from hpcai.data import sources
 from hpcai.data.loading import index, listing
 from hpcai.data.loading.formats import format
 from hpcai.data.loading.storage import Storage
@@ -318,6 +321,63 @@ def test_a_missing_shard_is_refused_under_any_name_with_a_total(tmp_path, name, 
 
 def test_a_year_is_no_total(tmp_path):
     assert ids(write(tmp_path, "week_1_of_2023.parquet", "week_1_of_2024.parquet")) == [0, 1]
+
+
+@pytest.mark.parametrize("name", ["run{}_OF12/forces.parquet", "Re{}00_of2312.parquet"])
+def test_a_version_is_no_total(tmp_path, name):
+    assert ids(write(tmp_path, name.format(1), name.format(2))) == [0, 1]
+
+
+@pytest.mark.parametrize(
+    "name, advised",
+    [
+        ("train-{:05}-of-00004.parquet", [0, 1]),
+        ("part-{:05}.parquet", [0, 1, 2]),
+        ("train/{:03}.snappy.parquet", [0, 1, 2]),
+        ("data_{:02}.parquet", [0, 1, 2]),
+    ],
+)
+def test_the_advice_for_a_missing_shard_works(tmp_path, name, advised):
+    names = [name.format(number) for number in (0, 1, 3)]
+    with pytest.raises(DataError, match=f"{name.format(2)} is broken") as refusal:
+        ids(write(tmp_path, *names))
+    (example,) = re.findall("such as '(.*)'", str(refusal.value))
+    with warnings.catch_warnings(action="ignore"):
+        assert ids(example) == advised
+        assert ids([tmp_path / name for name in names]) == [0, 1, 2]
+    pattern = f"{tmp_path}/{name.format(3).replace('3', '[013]')}"
+    assert sources.with_kind(pattern) == f"data-files:{pattern}"
+
+
+@pytest.mark.parametrize(
+    "name, numbers",
+    [
+        ("2024-01-{:02}", (1, 2, 4)),
+        ("2024/01/{:02}", (1, 2, 4)),
+        ("sst_2024_{:03}", (1, 2, 4)),
+        ("step_{:04}", (0, 1, 3)),
+        ("u_{:04}", (0, 2, 4)),
+        ("a{}", (0, 1, 3)),
+    ],
+)
+def test_dates_and_steps_may_have_gaps(tmp_path, name, numbers):
+    with pytest.warns(UserWarning, match="did not find"):
+        assert ids(write(tmp_path, *(f"{name.format(n)}.parquet" for n in numbers))) == [0, 1, 2]
+
+
+def test_spark_may_skip_empty_partitions(tmp_path):
+    (write(tmp_path, "part-00000.parquet", "part-00002.parquet") / "_SUCCESS").touch()
+    with pytest.warns(UserWarning, match="did not find"):
+        assert ids(tmp_path) == [0, 1]
+
+
+def test_only_a_dangling_link_that_may_hold_samples_is_refused(tmp_path):
+    (write(tmp_path, "north/a.parquet") / "latest").symlink_to("deleted")
+    with pytest.warns(UserWarning, match="skipped 1 file .*latest"):
+        assert ids(tmp_path) == [0]
+    (tmp_path / "south").symlink_to("unmounted")
+    with pytest.raises(DataError, match="south is a link"):
+        ids(tmp_path)
 
 
 def test_a_missing_shard_of_another_split_is_no_error(tmp_path):

@@ -55,10 +55,10 @@ def paired_dims(known: list[str], array: NamedArray, axes: Mapping[str, Any]) ->
     if {*known, *array.dims} <= numbered:
         return dict(zip(known, array.dims, strict=False))
     ours = {dim: axes["coordinates"].get(dim, {}) for dim in known if dim not in numbered}
-    return _paired(ours, {dim: array.coordinates.get(dim, {}) for dim in array.dims})
+    return paired(ours, {dim: array.coordinates.get(dim, {}) for dim in array.dims})
 
 
-def _paired(known: Labels, own: Labels) -> dict[str, str]:
+def paired(known: Labels, own: Labels) -> dict[str, str]:
     """Return the own name for each known one: the same, or the only one that means the same."""
 
     def meaning(name: str, coordinates: Labels) -> Any:
@@ -126,7 +126,7 @@ def _labels(array: NamedArray, axis: int, dim: str, known: Labels) -> Labels:
         elif each.dims != [stored]:
             continue
         labels[each.name] = entry
-    names = {own: name for name, own in _paired(known, labels).items()}
+    names = {own: name for name, own in paired(known, labels).items()}
     if dim not in (*labels, *names.values()):
         names.setdefault(stored, dim)
     return {names.get(name, name): entry for name, entry in labels.items()}

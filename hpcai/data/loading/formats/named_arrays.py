@@ -21,7 +21,7 @@ from hpcai.data.encoding.spec import NEXT
 from hpcai.data.loading.columns import FileColumn, common_column
 from hpcai.data.loading.formats import axes as named
 from hpcai.data.loading.formats import cells
-from hpcai.data.loading.formats.array_files import UNREADABLE, FileVariable, opened
+from hpcai.data.loading.formats.array_files import UNREADABLE, FileVariable, attribute_text, opened
 from hpcai.data.loading.formats.array_layout import NamedArray
 from hpcai.data.loading.formats.coordinates import (
     FileCoordinates,
@@ -115,6 +115,7 @@ class NamedArrays(FileFormat):
             names = [name for name in wanted if name in known] or wanted or candidates
             used = {name: candidates[name] for name in names}
             arrays = self._arrays(file, paths, variables, coordinates, used)
+            identifiers = self._identifiers(variables)
         columns = {name: array.column for name, array in arrays.items()}
         # Unwanted columns count too, so that predictions find the blocks of training.
         rows = _blocks(arrays.values(), len(next(iter(arrays.values())).times))
@@ -128,8 +129,17 @@ class NamedArrays(FileFormat):
             if not wants(name):  # the options may name it
                 columns.setdefault(name, FileColumn(name, "null"))
         sizes = [count * width for count in rows]
-        unused = [path for path in unused if wants(path) and path not in coordinates]
+        unused = [path for path in unused if wants(path) and path not in coordinates | identifiers]
         return FileShard(shard.files, (*columns.values(),), rows, sizes, arrays, unused=unused)
+
+    def _identifiers(self, variables: dict[str, FileVariable]) -> set[str]:
+        """Return the arrays that name stations, profiles or trajectories, as coordinates do."""
+        return {
+            path
+            for path, variable in variables.items()
+            if attribute_text(variable.attributes.get("cf_role", "")).endswith("_id")
+            or path in self.storage.identifiers
+        }
 
     def _arrays(
         self,
@@ -145,7 +155,7 @@ class NamedArrays(FileFormat):
         dim = ""
         samples: dict[str, int] = {}
         of_main = SampleAxes(range(main.array.shape[0]))
-        in_file = FileCoordinates(variables, declared, axes)
+        in_file = FileCoordinates(variables, declared | self._identifiers(variables), axes)
         if axes and (axes["lead"] or axes["sample_dim"] or any((main.dimensions or [])[1:])):
             main_name = next(name for name, variable in used.items() if variable is main)
             coordinates = in_file.by_dim(paths[main_name])
