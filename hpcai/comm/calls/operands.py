@@ -12,6 +12,7 @@ import numpy as np
 
 from hpcai.comm.calls import scalars
 from hpcai.comm.checking import checks
+from hpcai.common import log
 from hpcai.common.text import one_line
 from hpcai.common.xp import Array, copy_into, gpu_of, namespace, to_host
 from hpcai.errors import UsageError
@@ -21,7 +22,7 @@ PROBLEMS = (TypeError, ValueError)
 """What the checks of operands raise."""
 
 NOT_DIFFERENTIABLE = (
-    "hpcai's collectives are not differentiable, so the layers before the call would not learn. "
+    "hpcai's collectives are not differentiable, so no gradient would reach their input. "
     "If that is intended, pass x.detach(); else make the call in a torch.autograd.Function whose "
     "backward sends the gradient back"
 )
@@ -75,6 +76,9 @@ def refusing_backward(result: Any, x: Any) -> Any:
     Programs gather losses for their logs, so the call itself cannot be refused.
     """
     if not _is_in_graph(x):
+        return result
+    if x.is_leaf:  # a parameter, which is usually gathered to be saved or shown
+        log.notice_once(f"a collective got a parameter; {NOT_DIFFERENTIABLE}")
         return result
     result.requires_grad_().register_hook(_refuse_gradient)
     return result.clone()  # a leaf could not be changed in place

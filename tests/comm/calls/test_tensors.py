@@ -236,7 +236,8 @@ def test_backward_through_a_collective_raises_but_a_metric_works():
         assert result.tolist() == (detached / 2).tolist()
         with pytest.raises(UsageError, match="not differentiable"):
             result.sum().backward()
-        assert not threads.run(2, torch.no_grad()(call), x)[0].requires_grad
+        assert not threads.run(2, torch.no_grad()(call), 2 * x)[0].requires_grad
+    assert not threads.alone().allgatherv(x).requires_grad  # a parameter
 
 
 @pytest.mark.slow
