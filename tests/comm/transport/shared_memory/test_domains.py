@@ -93,7 +93,7 @@ def check_random_calls(comm, order, seed, count):
         def out_like(x, has_out=has_out):
             return np.zeros_like(x) if has_out else None
 
-        check(comm.allreduce(x(), str(op), out=out_like(total)), total)
+        check(in_place(comm.allreduce, x(), str(op), out=out_like(total)), total)
         check(comm.broadcast(x(), root, out=out_like(total)), arrays[root])
         whole = rows[rank].copy()
         gathered = (
@@ -102,7 +102,7 @@ def check_random_calls(comm, order, seed, count):
             else in_place(comm.allgather, whole)
         )
         check(gathered, np.stack([rows[r][r] for r in range(size)]))
-        exchanged = comm.alltoall(rows[rank].copy(), out_like(whole))
+        exchanged = in_place(comm.alltoall, rows[rank].copy(), out_like(whole))
         check(exchanged, np.stack([of_rank[rank] for of_rank in rows]))
 
 
