@@ -106,7 +106,6 @@ Any other option always has one, or compatibility.py refuses it.
 
 REFUSED_IF_IDLE = (
     "dropout",
-    "lr_decay_steps",
     "lr_final",
     "prune_importance",
     "prune_begin",
