@@ -21,7 +21,7 @@ from hpcai.train.options import parser
 
 pyarrow = pytest.importorskip("pyarrow")
 parquet = pytest.importorskip("pyarrow.parquet")
-pytest.importorskip("fsspec.implementations.http", exc_type=ImportError)
+pytest.importorskip("fsspec")
 
 SECRET = "dummy-secret"
 URL = f"http://ada:{SECRET}@127.0.0.1:1/a.parquet"
@@ -52,6 +52,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
 @pytest.fixture
 def server(monkeypatch, tmp_path):
+    pytest.importorskip("aiohttp")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
     a = np.linspace(-1, 1, 200)
