@@ -43,8 +43,8 @@ reducer = hpcai.reduce.error_feedback(hpcai.reduce.by_gather(hpcai.compress.top_
 reducer.reduce(x, comm, reducer.init(x))
 comm.send(x, "one")
 comm.allreduce(numpy.ones(2)).sum()
-comm.allgather(x).sum()
-comm.alltoall(x).sum()
+comm.allgather(Tensor()).sum()
+comm.alltoall(Tensor()).sum()
 """
 """Calls on another library's arrays. The last four are wrong."""
 
