@@ -117,7 +117,9 @@ def predictions(
             "give the same on all; comm=comm.split(comm.rank) lets each rank predict rows of its "
             "own",
         )
-    output, plot, summary = (name and os.path.expanduser(name) for name in (output, plot, summary))
+    output = os.path.expanduser(output) if output else None
+    plot = os.path.expanduser(plot) if plot else None
+    summary = os.path.expanduser(summary) if summary else None
     named = {"--output": output, "--summary": summary, "--plot": plot}
     outputs = [(option, name) for option, name in named.items() if name]
     if outputs:
