@@ -47,6 +47,7 @@ def command_of(place, line, value):
         'input={case}/in; folder=$(dirname "$input"); touch "${folder}/STOP"',
     ],
 )
+@pytest.mark.promise
 def test_a_value_stays_text_in_a_line_of_bash(line):
     Path(HOSTILE).mkdir()
     Path("save.sh").write_text('touch "$1/STOP"')

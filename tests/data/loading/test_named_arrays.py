@@ -262,6 +262,7 @@ def at_stations(ids):
     return xarray.Dataset(variables, {"station": ids})
 
 
+@pytest.mark.promise
 def test_no_station_gets_the_prediction_of_its_neighbor(tmp_path):
     ids = np.arange(10, 16)
     run, output, comm = str(tmp_path / "run"), tmp_path / "soil.nc", threads.alone()

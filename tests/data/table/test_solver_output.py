@@ -190,6 +190,7 @@ def test_prose_and_the_same_names_are_no_second_header(path, comment):
 @pytest.mark.parametrize(
     "comment", ["restart: t y x", "now t, y, x follow", "t (s) y (m) x (m)", "1:t 2:y 3:x", "t u v"]
 )
+@pytest.mark.promise
 def test_a_comment_with_other_names_or_another_order_is_refused(path, comment):
     write_commented(path, comment)
     with pytest.raises(DataError, match="line 32: .* second header"):
@@ -236,6 +237,7 @@ def test_a_second_header_among_texts_is_refused_but_values_may_equal_names(path)
         load(path)
 
 
+@pytest.mark.promise
 def test_plumeds_colvar_with_restarts(path):
     header = "FIELDS mach alpha drag\nSET min_alpha -pi\nSET periodic\nSET max_alpha pi"
     with path.open("w") as file:
@@ -270,6 +272,7 @@ XVG = '# gmx energy\n@    title "E"\n@    xaxis  label "Time (ps)"\n@    yaxis  
         ('@TYPE xydy\n@ s0 legend "a"\n@ s1 legend "b"', ["a", "column3"]),
     ],
 )
+@pytest.mark.promise
 def test_an_xvg_file_of_gromacs(path, commands, names):
     rows = ROWS[:, : 1 + len(names)]
     np.savetxt(path, rows, header=XVG + commands, footer="&", comments="")

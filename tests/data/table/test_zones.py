@@ -54,6 +54,7 @@ def without_zones(encoding):
     return encoding | {"columns": [*map(stripped, encoding["columns"])]}
 
 
+@pytest.mark.promise
 def test_all_spellings_of_an_instant_give_one_hour(load):
     encoding = load(IN_UTC).encoding
     spellings = ["06:00Z", "15:00:00+09:00", "15:00+0900", "15:00+09", "05:30-00:30", "07:00 CET"]

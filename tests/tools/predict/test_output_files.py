@@ -42,6 +42,7 @@ def test_predictions_replace_no_input(outputs, words):
     assert Path("tables/a.csv").read_text() == TABLE
 
 
+@pytest.mark.promise
 def test_private_predictions_stay_private():
     outputs = {"output": "run/patients.csv", "summary": "summary.json"}
     predict(**outputs)
