@@ -107,6 +107,11 @@ class TrainingRecord(NamedTuple):
         plan: a digest of Lightning's limits and of its model's shapes.
         settings: a digest of the hyperparameters.
         job, job_file, restarts: the batch job, its $HPCAI_JOB_FILE, and its number of requeues.
+        process, lineage: random ids of the last process that used it, and of the first start of
+            that program; see run/queue/continuation.py.
+        stage: a digest of what tells it from the program's other trainings.
+        is_finished: whether it has made its last step.
+        is_whole: False if a resume would skip a hook or a sample, or drop state.
         is_first_command: whether no other command had trained in that job's allocation.
         number: how many trainings of the command came before this one in the folder.
         directory: the one that the program named for checkpoints; "" if that tells no training.
@@ -127,6 +132,11 @@ class TrainingRecord(NamedTuple):
     job: str = ""
     job_file: str = ""
     restarts: int = 0
+    process: str = ""
+    lineage: str = ""
+    stage: str = ""
+    is_finished: bool = False
+    is_whole: bool = True
     is_first_command: bool = False
     number: int = 0
     directory: str = ""
