@@ -187,6 +187,11 @@ class Job:
         self.step = self.saved_step = self.reported_step = step
         return result
 
+    def resume_only_if_asked(self, reason: str) -> None:
+        """Note that no checkpoint of this run is whole. `reason` ends with the cure."""
+        if self.folder is not None and self.settings.resume != "auto":
+            self._requeue.resume_only_if_asked(reason)
+
     def open_events(self, remark: str = "") -> None:
         """Open metrics, progress line and sinks. Call it on rank 0.
 

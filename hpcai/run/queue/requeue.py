@@ -191,6 +191,18 @@ class RequeueGuard:
         # has finished here.
         self._change(has_repeated=has_repeated and not allocation.finished)
 
+    def resume_only_if_asked(self, reason: str) -> None:
+        """Say that a resume would skip a hook or a sample, or drop state, and forbid a requeue.
+
+        HPCAI_RESUME=auto is the user's word that such a resume is good enough.
+        """
+        if self.can_resume and os.environ.get("HPCAI_RESUME") != "auto":
+            self.can_resume = False
+            self._warn(
+                f"{reason}. So a signal saves a checkpoint, but a job is not requeued. To resume "
+                "anyway, start with HPCAI_RESUME=auto"
+            )
+
     def note_checkpoint(self, step: int, path: str) -> None:
         """Record a complete checkpoint.
 

@@ -144,12 +144,14 @@ class WatchedTraining(contextlib.ExitStack):
     Attributes:
         handles_signals: whether hpcai handles the signals, and not the program.
         is_leaving: whether the ranks have agreed to leave.
+        is_whole: False after `resume_only_if_asked`.
     """
 
     def __init__(self, ranks: int, device: Any, folder: str, step: int, how_to_resume: str):
         """`ranks` and `device` are the framework's, and `step` is the one at which it begins."""
         super().__init__()
         self.is_leaving = False
+        self.is_whole = True
         self._ranks = ranks
         self._device = device
         self._first_step = step
@@ -244,6 +246,12 @@ class WatchedTraining(contextlib.ExitStack):
         """Print a line, on rank 0."""
         if self._is_root:
             backends.say(text)
+
+    def resume_only_if_asked(self, reason: str) -> None:
+        """Note that no checkpoint of this training is whole. `reason` ends with the cure."""
+        self.is_whole = False
+        if self.handles_signals:
+            self._requeue.resume_only_if_asked(reason)
 
     def warn(self, text: str) -> None:
         """Warn once of what a resume will change, if hpcai answers the signals. On rank 0."""
