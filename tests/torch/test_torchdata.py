@@ -119,13 +119,15 @@ def test_an_earlier_state_without_that_of_the_data_set_loads_with_a_warning(monk
     assert "lacks the state_dict of Visits" in lines[0]
 
 
-def test_with_workers_the_position_is_saved_without_the_state_of_the_data_set():
+def test_with_workers_the_state_has_the_main_copy_of_the_data_set_and_names_the_rest():
+    assert not StatefulDataLoader(Visits(), 4).unsaved_state()
     loader = StatefulDataLoader(Visits(), 4, num_workers=1)
+    assert "num_workers=0" in loader.unsaved_state()
     next(iter(loader))
-    with pytest.warns(UserWarning, match="state_dict of Visits is not saved"):
+    with pytest.warns(UserWarning, match="its own copy of Visits"):
         state = loader.state_dict()
     assert state["position"] == 4
-    assert "dataset" not in state
+    assert state["dataset"] == Visits().state_dict()
 
 
 def test_state_that_hpcai_cannot_resume_is_refused_by_name():

@@ -239,24 +239,26 @@ class StatefulDataLoader(torch_data.DataLoader):
         """Go to the start of an epoch, unless the position is in that epoch already."""
         self._order.set_epoch(epoch)
 
+    def unsaved_state(self) -> str:
+        """Return what `state_dict` leaves out, with the cure; "" if it is whole."""
+        if not (self.num_workers and "dataset" in self._stateful):
+            return ""
+        return (
+            f"each DataLoader worker has its own copy of {type(self.dataset).__name__}, so no "
+            "checkpoint holds what the workers change in that dataset's state_dict. Give "
+            "num_workers=0 to StatefulDataLoader"
+        )
+
     def state_dict(self) -> dict[str, Any]:
         """Return the position after the latest batch, as a small JSON value.
 
-        It includes the states of the data set and the sampler, if they have any. That of a data set
-        in workers is left out, with a warning.
+        It includes the states of the data set and the sampler, if they have any. What workers have
+        changed in their copies of the data set is left out, with a warning.
         """
-        state = dict(self._order.state())
-        for name, part in self._stateful.items():
-            if name != "dataset" or not self.num_workers:
-                state[name] = copy.deepcopy(part.state_dict())
-            elif self._order.rank == 0:
-                warnings.warn(
-                    f"the state_dict of {type(part).__name__} is not saved, since each DataLoader "
-                    "worker has its own copy. A resume will not restore the dataset's state. If "
-                    "that state changes during training, give num_workers=0 to StatefulDataLoader",
-                    stacklevel=2,
-                )
-        return state
+        if self.unsaved_state() and self._order.rank == 0:
+            warnings.warn(self.unsaved_state(), stacklevel=2)
+        states = {name: copy.deepcopy(part.state_dict()) for name, part in self._stateful.items()}
+        return {**self._order.state(), **states}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue with the sample that was next when the state was taken. All ranks call this.
