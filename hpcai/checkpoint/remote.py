@@ -149,9 +149,13 @@ class RemoteStore:
 
     def probe(self) -> None:
         """Write and delete an object. Raises: OSError."""
+        self.write_file(".writable", b"\n")
+        self._call("rm_file", self._key(".writable"))
+
+    def write_file(self, file: str, content: bytes) -> None:
+        """Write an object beside the checkpoints. Raises: OSError."""
         self._make_folder(self.root)
-        self._call("pipe_file", f"{self.root}/.writable", b"\n")
-        self._call("rm_file", f"{self.root}/.writable")
+        self._call("pipe_file", self._key(file), content)
 
     def _begin(self, name: str) -> None:
         self._delete(name, MANIFEST)  # of an earlier checkpoint of that name

@@ -16,6 +16,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -186,19 +187,25 @@ def read(path: str | Path) -> JobRecord:
     return read_part(path, JobRecord())
 
 
-def read_part(path: str | Path, empty: Record) -> Record:
-    """Return the record in a file, or `empty` if there is no such file.
+def _content_of(path: str | Path) -> bytes:
+    with open(path, "rb") as file:
+        return file.read(MAX_BYTES)
+
+
+def read_part(
+    path: str | Path, empty: Record, load: Callable[[str | Path], bytes] = _content_of
+) -> Record:
+    """Return the record in a file, or `empty` if there is no such file. `load` may read a URL.
 
     Raises: UsageError if it is damaged, unreadable or of a later format. To go on without it could
         repeat or overwrite finished work.
     """
     try:
-        with open(path, "rb") as file:
-            return _parse(os.fsdecode(file.read(MAX_BYTES)), empty, path)
+        return _parse(os.fsdecode(load(path)), empty, path)
     except (FileNotFoundError, NotADirectoryError):
         return empty
     except OSError as error:
-        problem = f"an error ({error.strerror}); try again when it can be read"
+        problem = f"an error ({error.strerror or error}); try again when it can be read"
     except (ValueError, RecursionError):
         problem = (
             "a damaged file; restore it, or delete it and tell the program which checkpoint to "
@@ -234,9 +241,14 @@ def _parse(text: str, empty: Record, path: str | Path) -> Record:
     return empty._replace(**values)
 
 
+def text_of(record: Record) -> str:
+    """Return the content of a record's file."""
+    return json.dumps({"format": FORMAT} | record._asdict())
+
+
 def write(path: str | Path, record: Record) -> None:
     """Replace a record, durably. Raises: OSError."""
-    text = json.dumps({"format": FORMAT} | record._asdict())
+    text = text_of(record)
     try:
         files.write_durably(Path(path), text)
     except OSError as error:

@@ -7,6 +7,7 @@ work.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple, TypeVar
@@ -25,16 +26,21 @@ from hpcai.checkpoint.writer import FULL_DISK_WARNING
 from hpcai.comm import Communicator
 from hpcai.common import files, log
 from hpcai.common.text import counted, name_list
-from hpcai.errors import CheckpointError
+from hpcai.errors import CheckpointError, UsageError
 from hpcai.run import lock, step_log
+from hpcai.run.queue.continuation import IN_REQUEUE, VARIABLE
 
 T = TypeVar("T")
 
 LATER_METRICS = "metrics.jsonl.later"
 """Has the metrics of the steps after an older checkpoint that a run went back to."""
 
+RECORD_FILE = ".job.json"
+"""Says whose the checkpoints are; see queue/folder_start.py."""
+
 RUN_FILES = (
     "checkpoints",
+    RECORD_FILE,
     "events.jsonl",
     "metrics.jsonl",
     LATER_METRICS,
@@ -51,7 +57,8 @@ class RunFolder(NamedTuple):
     Attributes:
         run_dir: a folder; or a URL, which gets only checkpoints.
         checkpoint_dir: a folder or URL; None: checkpoints in run_dir.
-        resume: "never", "auto", or the path or URL of a checkpoint.
+        resume: "never", "auto", or the path or URL of a checkpoint. `folder_start` turns the
+            default, IN_REQUEUE, into one of these.
     """
 
     run_dir: str | Path
@@ -88,9 +95,7 @@ class RunFolder(NamedTuple):
 
     def resumed(self) -> tuple[Store, str]:
         """Return the store that `resume` names, and the checkpoint's name in it, or "" for any."""
-        if self.resume in ("auto", "never"):
-            return self.open_store(), ""
-        return finding.resolve(self.resume)
+        return finding.resolve(self.resume) if self.origin else (self.open_store(), "")
 
     def newest(self) -> CheckpointReader | None:
         """Open the checkpoint that the run resumes, on one rank; None if all are broken.
@@ -114,37 +119,31 @@ class RunFolder(NamedTuple):
     def origin(self) -> str:
         """The absolute path or the URL that `resume` names; "" if it names none.
 
-        Checkpoints record the origin, so that `after_restart` recognizes a run that began there.
+        Checkpoints record the origin, for `has_unfinished_branch`.
         """
-        if self.resume in ("auto", "never"):
+        if self.resume in ("auto", "never", IN_REQUEUE):
             return ""
         path = storage.local(self.resume)
         # Absolute, since one relative path names other checkpoints in other working directories.
         return self.resume if path is None else str(path.absolute())
 
-    def after_restart(self) -> RunFolder:
-        """Return this folder, with resume="auto" if its run began at `origin` and is under way.
+    def is_branch(self) -> bool:
+        """Return whether `resume` names a checkpoint of another run than this folder's."""
+        resumed, _ = self.resumed()
+        return os.path.realpath(resumed.path("")) != os.path.realpath(self.open_store().path(""))
 
-        A requeued job has the same arguments, and would otherwise go back to the origin and lose
-        its progress in every allocation. But if the run has finished or got a NaN, the user means
-        to go back, so `resume` stays. On rank 0.
+    def has_unfinished_branch(self) -> bool:
+        """Return whether the folder's run began at `origin` and is under way. On rank 0.
+
+        If that run has finished or got a NaN, the user who names the origin means to go back.
         """
-        continuing = self._replace(resume="auto")
-        newest = continuing.newest() if self.origin else None
+        newest = self._replace(resume="auto").newest() if self.origin else None
         if newest is None:
-            return self
+            return False
         about = newest.meta.get("state", {})
         summary = {} if self.path is None else step_log.read_summary(self.path / "summary.json")
         is_over = about.get("has_new_nan") or summary.get("steps") == newest.step
-        # With another origin the folder's checkpoints are not of the run that this start asks for.
-        if is_over or about.get("origin") != self.origin:
-            return self
-        log.notice(
-            f"Resuming from {newest.path} instead of {self.resume}, since this run began there and "
-            f"has saved newer checkpoints. To start from {self.resume} again, give another "
-            "run_dir."
-        )
-        return continuing
+        return about.get("origin") == self.origin and not is_over
 
     def prepare(self, comm: Communicator) -> Store:
         """Check that checkpoints can be written, remove incomplete ones, and return the store.
@@ -182,7 +181,7 @@ class RunFolder(NamedTuple):
 
         Checked at the start, so that a mistyped path fails before the data and the model load.
         """
-        if self.resume in ("auto", "never"):
+        if not self.origin:
             return
         store, name = self.resumed()
         # Without a name, `resume` is a folder in which `resumed` has already found checkpoints.
@@ -191,6 +190,16 @@ class RunFolder(NamedTuple):
             raise CheckpointError(
                 f"--resume {self.resume} {problem}; {finding.ADVICE}, or give --resume never to "
                 "start afresh"
+            )
+
+    def require_no_run(self) -> None:
+        """Raise UsageError if the folder has checkpoints, of which the user has said nothing."""
+        if names := self.open_store().names():
+            raise UsageError(
+                f"expected no earlier run in {self.location}, got one at step "
+                f"{naming.step_of(names[-1]):,}. To continue it, pass --resume auto, or start with "
+                f"{VARIABLE}=auto. To begin anew, pass another --run-dir, or --resume never, which "
+                "moves its files to previous-N"
             )
 
     def require_free(self) -> None:
@@ -232,11 +241,16 @@ class RunFolder(NamedTuple):
     def set_aside(self, names: Iterable[str] = RUN_FILES) -> bool:
         """Move an earlier run's files of these names to previous-N; return whether there were any.
 
-        On rank 0.
+        A fresh run and a branch call it on rank 0, or their checkpoints would displace that run's.
+        Raises: CheckpointError, as `require_free`.
         """
-        if self.path is not None:
-            return _set_aside(self.path, names)
-        # A URL holds only checkpoints.
+        origin = Path(os.path.realpath(self.resumed()[0].path("")))
+        places = (self.location, self._replace(checkpoint_dir=None).location)
+        if not (self.origin and any(map(origin.is_relative_to, map(os.path.realpath, places)))):
+            self.require_free()
+            if self.path is not None:
+                return _set_aside(self.path, names)
+        # A URL holds only checkpoints. And an origin among the run's own files must stay in place.
         store = self.open_store()
         if checkpoints := store.names():
             store.set_aside(checkpoints)

@@ -39,6 +39,7 @@ from hpcai.run.folder import RunFolder, leave_branch
 from hpcai.run.lock import Locks
 from hpcai.run.progress_line import ProgressLine
 from hpcai.run.queue import signals
+from hpcai.run.queue.folder_start import FolderStart, folder_start
 from hpcai.run.queue.requeue import RequeueGuard
 from hpcai.run.saving import Saver
 from hpcai.run.settings import RunSettings, checkpoints_to_keep, folder_of, validate
@@ -47,7 +48,7 @@ from hpcai.run.state import RunState
 T = TypeVar("T")
 
 HOW_TO_RESUME = (
-    "give the run the same directory at each start, and set resume to auto. Under Hydra, pass "
+    "give the run the same directory at each start, and leave resume out. Under Hydra, pass "
     "hydra.run.dir=DIRECTORY"
 )
 
@@ -69,7 +70,7 @@ class Job:
         step: the number of steps that are done, in earlier starts too.
         folder: None if nothing is written.
         origin: the path or URL that `resume` names, or "".
-        source: where the checkpoint to resume lies. A restarted job goes on from its own.
+        source: where the checkpoint to resume lies. A requeued job goes on from its own.
         state, new_line: what checkpoints hold, and what makes the progress line. The client sets
             both.
         saved_step: the step of the last checkpoint that was begun.
@@ -80,20 +81,31 @@ class Job:
     state: RunState
     new_line: Callable[[], ProgressLine]
 
-    def __init__(self, comm: Communicator, settings: RunSettings, weights: str = ""):
-        """`weights` is the checkpoint or run from which a fresh start takes its weights."""
+    def __init__(
+        self,
+        comm: Communicator,
+        settings: RunSettings,
+        weights: str = "",
+        start: FolderStart | None = None,
+    ):
+        """Check the settings.
+
+        Args:
+            weights: the checkpoint or run from which a fresh start takes its weights.
+            start: that of a client which has to know what it resumes before it opens the job.
+        """
         self.comm = comm
         self.settings = settings
         with self.errors_of_all_ranks():
             self.settings = validate(settings)
             self._signals = signals.with_sites(self.settings.signals)
             self.folder = folder_of(settings.run_dir, settings.checkpoint_dir, settings.resume)
-        self.path = None if self.folder is None else self.folder.path
         # A run that writes nothing may still read a checkpoint, for evaluation.
         self.source = self.folder or RunFolder("", resume=os.fspath(settings.resume))
         self.origin = self.source.origin
-        self.locks = Locks([] if self.folder is None else self.folder.local_folders())
-        self.events = Events(self.path, settings.monitoring, comm)
+        self._start = start
+        self._has_record = False
+        self._use_folder(self.folder)
         self.saver: Saver | None = None
         self.step = self.saved_step = self.reported_step = 0
         self.votes = signals.no_votes()
@@ -104,8 +116,8 @@ class Job:
         self.is_concluded = False
         # Whether the checkpoint of `saved_step` has a mark, which `conclude_step` may remove.
         self._saved_with_mark = False
-        self._location = "" if self.folder is None else str(self.folder.location)
-        self._requeue = RequeueGuard(self._location, HOW_TO_RESUME, comm.rank)
+        location = "" if self.folder is None else str(self.folder.location)
+        self._requeue = RequeueGuard(location, HOW_TO_RESUME, comm.rank)
         # A program that never resumes, catches the stop and exits with 0 has used the signal as a
         # time budget. job.sh must not requeue that program.
         self._requeue.can_resume = settings.resume != "never"
@@ -120,7 +132,7 @@ class Job:
         # NCCL's calls only queue work, so a late rank is met in hpcai's next collective. That wait
         # must last as long as PyTorch's groups allow, also in a program without hpcai.torch.
         timeouts.extend_waits(torch_groups.longest_timeout_s())
-        with contextlib.closing(self.locks), contextlib.ExitStack() as stack:
+        with contextlib.ExitStack() as stack:
             stack.callback(self._release)
             with self.errors_of_all_ranks():
                 locations = {} if self.folder is None else self.folder._asdict()
@@ -132,12 +144,13 @@ class Job:
                         # The allocation is ending, and a sweep has caught the last run's Preempted.
                         # No second signal will come, so this run must stop by itself.
                         signals.repeat_last()
+                    self._start = self._start or comm.on_root(self._decide)
+                    self.source = self._start.folder
+                    self._use_folder(self.source)
                     # All ranks get the token, since any may become rank 0 after a failure. The wait
                     # for the lock may outlast the timeout of collectives.
                     self.locks.token = comm.on_root(self._lock, slow=True)
-                    if self.origin:
-                        # Under the lock, since the last holder may have saved a newer checkpoint.
-                        self.source = comm.on_root(self.folder.after_restart)
+                    comm.on_root(self._start.require_possible)
                     store = self.source.prepare(comm)
                     self.saver = Saver(comm, store, settings.keep_checkpoints, self.votes)
                     # Retention must not delete the checkpoint that `resume` names to make room.
@@ -162,6 +175,27 @@ class Job:
             # A run without a folder only evaluates, and must not count as a finished training.
             if self.folder is not None:
                 self._requeue.finish()
+                # A start that has neither written nor resumed here must not claim what lies here.
+                if self._has_record or (self.has_resumed and not self.source.origin):
+                    self._write_record(is_finished=True)
+
+    def _decide(self) -> FolderStart:
+        assert self.folder is not None
+        return folder_start(self.folder, self.options, self.settings.may_displace)
+
+    def _use_folder(self, folder: RunFolder | None) -> None:
+        """Write into this folder. A requeue may find its work in another than the named one."""
+        self.folder = folder
+        self.path = None if folder is None else folder.path
+        self.locks = Locks([] if folder is None else folder.local_folders())
+        self.events = Events(self.path, self.settings.monitoring, self.comm)
+
+    def _write_record(self, is_finished: bool = False) -> None:
+        """Say beside the checkpoints whose they are."""
+        self._has_record = True
+        if self._start is not None and self.comm.rank == 0:
+            is_whole = self._requeue.can_resume or self.settings.resume == "never"
+            self._start.write(is_finished=is_finished, is_whole=is_whole)
 
     def resume(self, read: Callable[[CheckpointReader], T]) -> T | None:
         """Return `read` of the checkpoint to resume, and continue after its step.
@@ -191,6 +225,8 @@ class Job:
         """Note that no checkpoint of this run is whole. `reason` ends with the cure."""
         if self.folder is not None and self.settings.resume != "auto":
             self._requeue.resume_only_if_asked(reason)
+            if self._has_record:
+                self._write_record()
 
     def open_events(self, remark: str = "") -> None:
         """Open metrics, progress line and sinks. Call it on rank 0.
@@ -235,13 +271,15 @@ class Job:
             self.saver.require_possible(self.state, self.step, count)
 
     def leave_branch(self) -> None:
-        """Before the first step, set aside the checkpoints of later steps. Collective.
+        """Before the first step, set aside the checkpoints of later steps, and claim the rest.
 
         The next resume would otherwise prefer them to the checkpoints that this start writes.
+        Collective.
         """
         if self.saver is not None:
             # An object store moves a checkpoint by copying it, which may outlast the timeout.
             self.comm.on_root(partial(leave_branch, self.saver.store, self.step), slow=True)
+            self._write_record()
 
     @contextlib.contextmanager
     def voting(self) -> Iterator[None]:
@@ -345,7 +383,7 @@ class Job:
             self.comm, self.folder.open_store(), self.settings.keep_checkpoints, self.votes
         )
         self.saver.retention.origin = self.origin
-        with contextlib.closing(self.locks), self.events.closing(lambda: self.step):
+        with self.events.closing(lambda: self.step):
             try:
                 yield self
             finally:
@@ -414,7 +452,7 @@ class Job:
         if self.saver is not None and self.saver.durable > self.reported_step:
             self.reported_step = self.saver.durable
             self.events.emit("checkpoint", self.step, {"saved": self.reported_step})
-            path = f"{self._location}/{naming.name_of(self.reported_step)}"
+            path = f"{self.source.location}/{naming.name_of(self.reported_step)}"
             self._requeue.note_checkpoint(self.reported_step, path)
 
     def require_same_call(self, call: str, **values: Any) -> None:
@@ -445,10 +483,11 @@ class Job:
             raise
 
     def _release(self) -> None:
-        """Free what only checkpoints need, since the client may keep this job for long."""
+        """Free the folder and what only checkpoints need, since the client may keep the job."""
         vars(self).pop("state", None)  # it may refer to the job, which makes a reference cycle
         if self.saver is not None:
             self.saver.release()
+        self.locks.close()
 
     def _lock(self) -> str:
         """Take the locks on rank 0, and return their token for `on_root` to broadcast."""

@@ -30,6 +30,7 @@ from hpcai.run.loaders.epochs import Epochs
 from hpcai.run.loops import call_site, epoch_loop
 from hpcai.run.loops.loop_record import LoopRecord
 from hpcai.run.loops.program import LoopProgram
+from hpcai.run.queue.continuation import IN_REQUEUE
 from hpcai.run.settings import DEFAULT_KEEP, DEFAULT_MINUTES, RunSettings
 from hpcai.run.sinks import Monitoring
 from hpcai.run.steps import StepFunction
@@ -46,9 +47,11 @@ class Run:
             a time may use it. A URL gets only the checkpoints. None: nothing is written, and
             signals keep their meaning; with `resume`, that reads a checkpoint for evaluation.
         comm: the ranks, as for `hpcai.fit`; by default those of `hpcai.init()`.
-        resume: "auto" continues from the newest intact checkpoint, if there is one; "never" moves
-            an earlier run's files to previous-N; or the path or URL of a checkpoint. A restart
-            with the same path continues this run, unless that has ended or has a NaN.
+        resume: "requeue" continues only in a requeue of the job that wrote the checkpoints, or
+            with HPCAI_RESUME=auto, and refuses any other start that finds some. "auto" continues
+            from the newest intact checkpoint, if there is one. "never" moves an earlier run's files
+            to previous-N. So does the path or URL of another run's checkpoint, at which this run
+            begins; a requeue, or that variable, then continues this run.
         checkpoint_steps, checkpoint_minutes: the longest distance between checkpoints; None: no
             limit. The end of the steps and a signal write one too.
         checkpoint_dir: a folder or URL for the checkpoints, in place of run_dir/checkpoints.
@@ -66,7 +69,7 @@ class Run:
     >>> from hpcai.comm import threads
     >>> with tempfile.TemporaryDirectory() as folder:
     ...     for total in (2, 5):
-    ...         with Run(folder, threads.alone(), quiet=True) as run:
+    ...         with Run(folder, threads.alone(), resume="auto", quiet=True) as run:
     ...             counts = run.track(counts=np.zeros(2))
     ...             for step in run.steps(total):
     ...                 counts += 1
@@ -79,7 +82,7 @@ class Run:
         run_dir: str | Path | None,
         comm: Any = None,
         *,
-        resume: str | Path = "auto",
+        resume: str | Path = IN_REQUEUE,
         checkpoint_steps: int | None = None,
         checkpoint_minutes: float | None = DEFAULT_MINUTES,
         checkpoint_dir: str | Path | None = None,
@@ -103,6 +106,7 @@ class Run:
             signals,
             Monitoring(metrics_file, metrics_textfile, metrics_port, tensorboard, sinks, quiet),
             as_command,
+            may_displace=False,
         )
         self._job = Job(job.default(comm), settings)
         self._epochs = Epochs(self._job)
@@ -116,8 +120,8 @@ class Run:
             # The end of a run releases its state and callbacks, so it cannot be opened again.
             if self._program.entered:
                 raise UsageError(
-                    "expected a new Run, got one that was entered before; a new Run resumes from "
-                    "its checkpoint"
+                    "expected a new Run, got one that was entered before; a new Run with "
+                    "resume='auto' continues from its checkpoint"
                 )
         # Loops are located relative to this `with` statement.
         self._program.entered = call_site.stack_of(sys._getframe(1))

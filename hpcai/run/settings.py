@@ -16,6 +16,7 @@ from hpcai.common.text import short_repr
 from hpcai.errors import UsageError
 from hpcai.monitor.event import require_sinks
 from hpcai.run.folder import RunFolder
+from hpcai.run.queue.continuation import IN_REQUEUE
 from hpcai.run.sinks import Monitoring, address
 
 UNCATCHABLE = ("KILL", "STOP")
@@ -48,10 +49,10 @@ def checkpoints_to_keep(keep: int, resumed_meta: dict[str, Any]) -> int:
 
 
 class RunSettings(NamedTuple):
-    """The arguments of `Run`, which documents them."""
+    """The arguments of `Run`, which documents them. `may_displace` is as for `folder_start`."""
 
     run_dir: str | Path | None
-    resume: str | Path = "auto"
+    resume: str | Path = IN_REQUEUE
     checkpoint_steps: int | None = None
     checkpoint_minutes: float | None = None
     checkpoint_dir: str | Path | None = None
@@ -59,6 +60,7 @@ class RunSettings(NamedTuple):
     signals: Sequence[str] = ("USR1", "TERM")
     monitoring: Monitoring = Monitoring()
     as_command: bool = False
+    may_displace: bool = True
 
     def shared(self) -> dict[str, Any]:
         """Return the settings that must be equal on all ranks.
@@ -77,7 +79,7 @@ def folder_of(run_dir: Any, checkpoint_dir: Any, resume: Any) -> RunFolder | Non
     """Return the run's locations; None for a run that writes nothing. Raises: UsageError."""
     if not _is_path(resume):
         raise UsageError(
-            "resume: expected 'auto', 'never' or the path of a checkpoint, got "
+            "resume: expected 'requeue', 'auto', 'never' or the path of a checkpoint, got "
             f"{short_repr(resume)}"
         )
     # `resume` is checked even then: a run without a folder may read a checkpoint to evaluate it.

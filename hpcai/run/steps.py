@@ -226,14 +226,16 @@ class Steps:
             step_recovery.survive(make_steps, self._recover)
 
     def _open_files(self) -> None:
-        """Open the outputs on rank 0; a fresh job first moves earlier files aside."""
+        """Open the outputs on rank 0; a fresh job or a branch first moves earlier files aside."""
         job = self.job
         # An earlier run's later checkpoints would otherwise be resumed in place of this run's.
-        if job.folder is not None and not job.has_resumed:
-            job.folder.require_free()
-            if job.folder.set_aside() and not job.settings.monitoring.quiet:
-                resume = "--resume auto" if job.settings.as_command else "resume='auto'"
-                job.folder.announce_aside(resume)
+        folder = job.folder
+        if folder is not None and (not job.has_resumed or folder.is_branch()):
+            has_moved = folder.set_aside()
+            if has_moved and not job.settings.monitoring.quiet:
+                folder.announce_aside(
+                    "--resume auto" if job.settings.as_command else "resume='auto'"
+                )
         job.open_events()
 
     def _remaining(self) -> Generator[int, None, None]:

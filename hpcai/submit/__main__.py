@@ -226,7 +226,6 @@ def _training(args: SubmitOptions, training: list[str]) -> _Submission:
             "--checkpoints: expected a program after --, got options of hpcai.train, which "
             "resumes by itself; leave --checkpoints out"
         )
-    checks.check_flags(training)
     runs = sweep.runs(training, args.sweep)
     base_options = read_options(training)
     checks.check_launcher(base_options, args.launcher)
@@ -268,12 +267,6 @@ def _program(args: SubmitOptions, command: list[str]) -> _Submission:
         raise UsageError(
             "--sweep: expected a directory for each task, got one for all, where they would resume "
             "from each other; leave out `hpcai train`, and give only its options after --"
-        )
-    if name == "hpcai.train" and not any(word.partition("=")[0] == "--resume" for word in command):
-        command = [*command, "--resume", "auto"]  # or each allocation would begin afresh
-        notes.append(
-            "--resume auto is added; give only the options after --, and they are checked before "
-            "the job is queued"
         )
     job = _job(args, command, folder, None, sweep.program_flags(args.sweep))
     notes += checks.check_torch_program(command, job.site, args.check_resume)

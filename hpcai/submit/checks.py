@@ -7,7 +7,6 @@ they refuse only what must fail, and warn where the compute nodes may differ.
 from __future__ import annotations
 
 import errno
-import itertools
 import os
 import pkgutil
 import re
@@ -25,6 +24,7 @@ from hpcai.common.version import PACKAGE_DIR
 from hpcai.data import sharding, sources
 from hpcai.data.dataset import Dataset
 from hpcai.errors import HpcaiError, UsageError
+from hpcai.run.queue.continuation import IN_REQUEUE, is_asked_by_variable
 from hpcai.submit import walltime
 from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
@@ -58,24 +58,6 @@ RESERVED = {
     ),
 }
 """Options of sbatch that the script needs, each with the option of hpcai.submit that sets it."""
-
-NO_RESUME = (
-    "--resume is auto for a job that may be requeued; leave --resume out, and give another "
-    "--run-dir to start afresh"
-)
-
-
-def check_flags(arguments: Sequence[str]) -> None:
-    """Raise UsageError for an option of training with which a job cannot be requeued.
-
-    The script appends --resume auto, which would override the user's value in silence. The words
-    are searched because parsed options cannot tell a given --resume never from the default.
-    """
-    # The "" gives the last word a pair too.
-    for word, following in itertools.pairwise([*arguments, ""]):
-        name, _, value = word.partition("=")
-        if name == "--resume" and (value or following) != "auto":
-            raise UsageError(NO_RESUME)
 
 
 def check_sbatch_options(options: Sequence[str]) -> None:
@@ -129,8 +111,9 @@ def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
 
     Raises: UsageError if the run would fail.
     """
-    if options.resume not in ("never", "auto"):  # from a file of options; never is also the default
-        raise UsageError(NO_RESUME)
+    named = TrainingSettings.of(options).origins.folder
+    if options.resume == IN_REQUEUE and not is_asked_by_variable():
+        named.require_no_run()
     # Spare ranks only wait for a failure, so the options must fit the other ranks.
     ranks = rank_failure.training_ranks(ranks, options.spare_ranks)
     require_ranks(TrainingSettings.of(options, ranks))
@@ -143,13 +126,13 @@ def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
     if options.plot:
         plots.require_matplotlib()
     dataset = data(options)
-    folders = TrainingSettings.of(options).origins.folder.local_folders()
+    folders = named.local_folders()
     output_files = [Path(path) for path in (options.metrics_file, options.trace_file) if path]
     for folder in [*folders, *(path.parent for path in output_files)]:
         _require_writable(folder)
     timing = walltime.measured(options, ranks)
     # Only this run's own steps are done already; a similar run merely lends its step time.
-    resumes = timing is not None and timing.folder == Path(str(options.run_dir))
+    resumes = named.resume == "auto" and timing is not None and timing.folder == named.path
     return walltime.check(time, lead_s, timing, total_steps(options, dataset), resumes)
 
 

@@ -329,7 +329,7 @@ run() { # KIND COMMAND; the job's Python runs one that begins with FILE.py or -m
     decide end
 }
 
-run_training() { run training -m hpcai.train "$@" --resume auto; } # last, so that it overrides any other value
+run_training() { run training -m hpcai.train "$@"; }
 
 run_program() { run program "$@"; }
 

@@ -184,8 +184,7 @@ def finish(training: Training) -> RunResult:
             metrics |= callback.summary()
     metrics |= _memory(training)
     metrics["threads"] = sorted(votes.distinct(training.comm, threads.in_use()))
-    own_checkpoint = training.saver.store.path(naming.name_of(training.progress.step))
-    last_checkpoint = training.model_path or own_checkpoint
+    last_checkpoint = training.saver.store.path(naming.name_of(training.progress.step))
 
     def write_results() -> tuple[dict[str, Any], str]:
         """Write the results on rank 0; return the summary and the last checkpoint's digest."""

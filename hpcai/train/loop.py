@@ -28,7 +28,10 @@ def run_to_end(
     sinks: receive the run's events on rank 0.
     in_script: tells a supervisor that a program continues afterwards.
     """
-    with start.checked_settings(options, comm) as settings, storing_tokens(settings) as tokens:
+    with (
+        start.checked_settings(options, comm, in_script) as settings,
+        storing_tokens(settings) as tokens,
+    ):
         if supervise := optional.supervisor(settings):  # it starts and restarts `train`
             return supervise(train, settings, comm, sinks, in_script, tokens)
         with signals.stopping_slow_work(comm):

@@ -20,6 +20,8 @@ from hpcai.nn.table import MODELS, SPARSE
 from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.parallel import mesh
 from hpcai.run.folder import RunFolder
+from hpcai.run.queue.continuation import IN_REQUEUE
+from hpcai.run.queue.folder_start import FolderStart
 from hpcai.run.sinks import Monitoring
 from hpcai.strategies import named as strategies
 from hpcai.train.checkpoints.origins import Origins
@@ -40,6 +42,7 @@ class TrainingSettings(Options):
         ranks: how many ranks train.
         train_samples: 0 until the data are read.
         max_micro_batch: the most samples of a micro-batch, if that decides `micro_batches`; else 0.
+        start: what a real start does with the folder.
     """
 
     model: str
@@ -51,6 +54,7 @@ class TrainingSettings(Options):
     ranks: int
     train_samples: int
     max_micro_batch: int = 0
+    start: FolderStart | None = None
 
     @classmethod
     def of(cls, options: Options, ranks: int = 1, train_samples: int = 0) -> Self:
@@ -59,8 +63,10 @@ class TrainingSettings(Options):
             "lr": defaults.default_lr(options.optimizer) if options.lr is None else options.lr,
             "run_dir": options.run_dir or "runs",
             "pipeline_chunks": options.pipeline_chunks or 1,
+            # A real start has decided by now. A dry run or a check is no requeue.
+            "resume": "never" if options.resume == IN_REQUEUE else options.resume,
         }
-        folder = RunFolder(Path(values["run_dir"]), options.checkpoint_dir, options.resume)
+        folder = RunFolder(Path(values["run_dir"]), options.checkpoint_dir, values["resume"])
         origins = Origins(folder, options.weights, options.teacher)
         return cls(**values, origins=origins, ranks=ranks, train_samples=train_samples)
 

@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import Callable, Iterator, Sequence
 
 from hpcai.comm import Communicator, WorkGroup, computing, timeouts
+from hpcai.common import environment, job_record
 from hpcai.common.batch_job import batch_job
 from hpcai.common.output import ignoring_write_errors
 from hpcai.errors import (
@@ -15,8 +16,10 @@ from hpcai.errors import (
 )
 from hpcai.monitor import Sink
 from hpcai.ops import blas
+from hpcai.run.folder import RunFolder
 from hpcai.run.job import Job
 from hpcai.run.queue import signals
+from hpcai.run.queue.folder_start import FolderStart, folder_start
 from hpcai.run.settings import DEFAULT_MINUTES, RunSettings
 from hpcai.train import preemptible_work
 from hpcai.train.checkpoints import changed_inputs, resume
@@ -35,13 +38,15 @@ from hpcai.train.training import Training
 
 
 @contextlib.contextmanager
-def checked_settings(options: Options, comm: Communicator) -> Iterator[TrainingSettings]:
+def checked_settings(
+    options: Options, comm: Communicator, in_script: bool
+) -> Iterator[TrainingSettings]:
     """Yield the settings, with their signals, timeout and threads in force. Collective."""
     with (
         signals.recording(signals.with_sites(options.signals)),
         ignoring_write_errors("stdout", "stderr"),
     ):
-        settings = TrainingSettings.of(files.complete_on_root(options, comm), comm.size)
+        settings = _decided(options, comm, in_script)
         if settings.checkpoint_minutes is None and settings.checkpoint_steps:
             in_batch_job = comm.broadcast_object(bool(batch_job().scheduler))
             minutes = DEFAULT_MINUTES if in_batch_job else None
@@ -53,16 +58,36 @@ def checked_settings(options: Options, comm: Communicator) -> Iterator[TrainingS
             yield settings
 
 
+def _decided(options: Options, comm: Communicator, in_script: bool) -> TrainingSettings:
+    """Decide what the start continues, on which the pending options depend. Collective."""
+    stage = options.by_name() | {"resume": None}
+    if options.run_dir is None:
+        options = files.complete_on_root(options, comm)
+    named = RunFolder(str(options.run_dir), options.checkpoint_dir, options.resume)
+
+    def decide() -> FolderStart:
+        # Nobody reads the log of `hpcai submit` in time to see that a long run was begun anew.
+        job_file = environment.value_of("JOB_FILE")
+        is_submitted = job_file and not in_script and job_record.read(job_file).is_supervised
+        return folder_start(named, stage, may_displace=not is_submitted)
+
+    start = comm.on_root(decide)
+    options = options.replace(run_dir=start.folder.run_dir, resume=start.folder.resume)
+    settings = TrainingSettings.of(files.complete_on_root(options, comm), comm.size)
+    return settings.replace(start=start)
+
+
 def new_job(settings: TrainingSettings, comm: Communicator, sinks: Sequence[Sink]) -> Job:
     """Return the job of the run's folder, checkpoints and monitoring, not yet opened."""
+    assert settings.start is not None
     of_job = RunSettings(
-        **settings.origins.folder._asdict(),
+        **settings.start.named._asdict(),
         keep_checkpoints=settings.keep_checkpoints,
         signals=settings.signals,
         monitoring=settings.monitoring._replace(sinks=sinks, quiet=False),
         as_command=True,
     )
-    return Job(comm, of_job, str(settings.origins.weights or ""))
+    return Job(comm, of_job, str(settings.origins.weights or ""), settings.start)
 
 
 @contextlib.contextmanager
@@ -97,6 +122,8 @@ def resumed_or_fresh(
             callback.start(resumes=resumed is not None)
         if resumed is None:
             progress.parents = resume.start_afresh(replica)
+        elif comm.on_root(settings.origins.folder.is_branch):
+            resume.set_aside_earlier_run(settings, comm)
 
     with (
         contextlib.closing(training),
@@ -122,12 +149,8 @@ def _begin(training: Training) -> None:
     training.allocate()
     steps_are_left = job.step < training.total_steps
     store = training.saver.store
-    if not steps_are_left and job.comm.on_root(settings.origins.is_branch):
-        # No step will give this folder a model. Checkpoints that it has may be another run's.
-        if job.comm.on_root(lambda: bool(store.names())):
-            training.model_path = job.comm.on_root(lambda: settings.origins.resumed_path)
-        else:
-            job.saved_step = -1
+    if not steps_are_left and job.comm.on_root(settings.origins.folder.is_branch):
+        job.saved_step = -1  # no step will give this folder a model
     elif job.comm.on_root(lambda: resume.is_outdated(settings, store, job.step)):
         job.saved_step = -1  # so that this step is saved again
     if steps_are_left:

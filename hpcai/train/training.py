@@ -101,7 +101,6 @@ class Training:
         summed_votes: the sums of all ranks' votes in the last step.
         steps_until_sync: the most steps between two sync points, if a strategy makes its own.
         last_evaluation: by the present ranks, if any.
-        model_path: the checkpoint with the final model, if the run will write none of its own.
         device_dataset: the data set, on the replica's device if it fits.
     """
 
@@ -122,7 +121,6 @@ class Training:
         self.decide_step: step.StepUpToUpdate | None = None
         self.summed_votes = signals.no_votes()
         self.steps_until_sync = 1
-        self.model_path = ""
         self.last_evaluation: Evaluation | None = None
         xp = np if settings.augment else namespace(replica.params)  # they run on the host
         self.device_dataset = device.to_device(replica.dataset, xp)

@@ -53,10 +53,13 @@ def this_start(stage: Any = None, number: int = 0) -> TrainingRecord:
     )
 
 
-def is_asked_by_variable() -> bool:
-    """Return whether HPCAI_RESUME asks this start to continue. Raises: UsageError."""
+def is_asked_by_variable(is_strict: bool = True) -> bool:
+    """Return whether HPCAI_RESUME asks this start to continue.
+
+    Raises: UsageError if `is_strict`, for a value that only `hpcai train` takes as its option.
+    """
     value = os.environ.get(VARIABLE, "")
-    if value not in ("", "auto", IN_REQUEUE):
+    if is_strict and value not in ("", "auto", IN_REQUEUE):
         raise UsageError(f"{VARIABLE}: expected auto, got {value!r}; pass other values as resume=")
     return value == "auto"
 

@@ -90,9 +90,9 @@ class RecommendOptions:
         500, "steps between tests and checkpoints", integer(1, 2**40), metavar="N"
     )
     resume: str = option(
-        "never",
-        "auto: continue from the newest checkpoint, if there is one",
-        choices=("never", "auto"),
+        "requeue",
+        "continue from the newest checkpoint: in a requeue of its job, never, or always (auto)",
+        choices=("requeue", "never", "auto"),
     )
     user: Sequence[int] = option(
         (),

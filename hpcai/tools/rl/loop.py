@@ -45,7 +45,7 @@ class LoopOptions(NamedTuple):
         run_dir: the folder for checkpoints and metrics, or a URL for checkpoints; by default
             nothing is written.
         resume: "auto" continues from the newest checkpoint in run_dir, if there is one, with new
-            episodes.
+            episodes. By default only a requeue of the run's batch job does, and "never" none.
         checkpoint_every: iterations between checkpoints; the end and the signals USR1, TERM and
             INT write one too.
         elastic: "shrink" continues without ranks that fail, under mpirun --with-ft ulfm.
@@ -56,7 +56,7 @@ class LoopOptions(NamedTuple):
 
     seed: int = 0
     run_dir: str | Path | None = None
-    resume: str = "never"
+    resume: str = "requeue"
     checkpoint_every: int = 20
     elastic: str = "never"
     after_iteration: Callable[[Agent], object] | None = None
@@ -261,7 +261,7 @@ def _validate(
     options = LoopOptions(**keywords)
     require(steps=(steps, integer()), seed=(options.seed, integer(0, 2**64 - 1)), **checks)
     require(
-        resume=(options.resume, one_of("never", "auto")),
+        resume=(options.resume, one_of("requeue", "never", "auto")),
         elastic=(options.elastic, one_of("never", "shrink")),
     )
     require(checkpoint_every=(options.checkpoint_every, integer(min=1)))

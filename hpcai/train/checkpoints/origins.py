@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import os
 from typing import Any
 
 from hpcai.checkpoint import finding, naming
@@ -75,12 +74,6 @@ class Origins:
             return _with_cells(finding.newest(parent).meta)
         except (CheckpointError, OSError):
             return {}
-
-    def is_branch(self) -> bool:
-        """Return whether --resume names a checkpoint of another run than this folder's."""
-        resumed, _ = self.folder.resumed()
-        own = self.folder.open_store()
-        return os.path.realpath(resumed.path("")) != os.path.realpath(own.path(""))
 
     def has_checkpoints(self) -> bool:
         """Return whether --resume names any checkpoint, even a broken one."""

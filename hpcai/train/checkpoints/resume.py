@@ -108,11 +108,17 @@ def start_afresh(replica: Replica) -> list[dict[str, str]]:
     """
     settings = replica.settings
     comm = replica.mesh.world
-    folder = settings.origins.folder
-    comm.on_root(folder.require_free)
+    comm.on_root(settings.origins.folder.require_free)
     parents = initial_weights.initialize(settings.weights, replica, comm)
     if replica.teacher_record:
         parents.append(replica.teacher_record)
+    set_aside_earlier_run(settings, comm)
+    return parents
+
+
+def set_aside_earlier_run(settings: TrainingSettings, comm: Communicator) -> None:
+    """Move the files of the folder's run away, for a fresh run or a branch. Collective."""
+    folder = settings.origins.folder
     # A private run keeps its ledger, since steps before the first checkpoint count too.
     kept_file = privacy.FILE if settings.private and folder.resume != "never" else ""
 
@@ -121,7 +127,6 @@ def start_afresh(replica: Replica) -> list[dict[str, str]]:
             folder.announce_aside()
 
     WorkGroup(comm).on_root(set_aside, "moving an earlier run aside")
-    return parents
 
 
 def restored(replica: Replica, job: Job | None = None) -> Progress | None:
@@ -155,7 +160,7 @@ def restored(replica: Replica, job: Job | None = None) -> Progress | None:
     named_counters = {"loss_scale": meta["loss_scale"]} | (meta.get("strategy") or {})
     layout_counters = counters[layout_index] if layout_index < len(counters) else counters[0]
     restoring.restore(replica, state, layout_counters, named_counters)
-    is_branch = comm.on_root(settings.origins.is_branch)
+    is_branch = comm.on_root(settings.origins.folder.is_branch)
     replica.generators.restore(source, replica.mesh, layout_index, is_branch)
     if constants := meta.get("constants"):
         comm.on_root(lambda: changed_inputs.require_constants(constants, replica.full_model))

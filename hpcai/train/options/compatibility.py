@@ -52,6 +52,9 @@ from hpcai.train.options.options import FIELDS, FINE_TUNING, SMALL_TABLE, Option
 from hpcai.train.options.own_name import is_own, is_own_codec
 from hpcai.train.options.readers import known_signals
 
+_FRESH = ("requeue", "never")
+"""The values of --resume with which a first start begins anew."""
+
 
 def data_of(names: list[str]) -> Allowed:
     """Allow --data KIND:PATH for these names of sources."""
@@ -188,13 +191,13 @@ RULES: list[tuple[Requirements, Requirements]] = [
     (
         {"find_lr": ON},
         {
-            "resume": because(("never", "auto"), "the search begins with fresh parameters"),
+            "resume": because((*_FRESH, "auto"), "the search begins with fresh parameters"),
             **_NO_RECOVERY,
         },
     ),
     # pruning and quantization
     (
-        {"prune": "keep", "resume": "never"},
+        {"prune": "keep", "resume": _FRESH},
         {"weights": Allowed(bool, "CHECKPOINT", "it keeps the zeros of a checkpoint")},
     ),
     ({"prune": ON}, {"strategy": because("sync", "replicas must be equal after each step")}),
@@ -591,7 +594,7 @@ def _check_numbers_on_mesh(options: Options, axes: Sizes) -> None:
             "or give fewer --servers"
         )
     # A resumed run must keep its batch; planning/checks.py covers runs without a checkpoint.
-    is_fresh = options.resume == "never"
+    is_fresh = options.resume in _FRESH
     most = micro_batch_count(options, ceil_div(batch, workers), 1, axes.pp)
     if is_fresh and options.micro_batches > most and options.elastic == "never":
         raise UsageError(

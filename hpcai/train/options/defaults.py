@@ -100,7 +100,8 @@ def _auto_options(options: Options, model: str, given: Collection[str]) -> tuple
 def _for_fields(options: Options, given: Collection[str]) -> tuple[str, ...]:
     """Return the options that get other defaults if inputs and targets are fields on one grid."""
     may_be_fields = sources.form_of(options.data) == "arrays" or own_name.is_own(options.data)
-    continues = options.weights is not None or options.resume != "never"  # perhaps an fcn's run
+    # Such a start may continue an fcn's run.
+    continues = options.weights is not None or options.resume not in ("requeue", "never")
     is_open = not {"model", *MODELS["mlp"].options} & {*given} and (suits_fcn(options) or continues)
     if options.model != "fcn" and not (may_be_fields and is_open):
         return ()

@@ -860,11 +860,11 @@ class Options:
 
     # checkpoints
     resume: str = _checkpoints(
-        "never",
-        "continue a run: never, auto (from the newest complete checkpoint, if there is one), or a "
-        "checkpoint's path or URL",
+        "requeue",
+        "continue a run: requeue (only in a requeue of its job), never, auto (from the newest "
+        "complete checkpoint, if there is one), or a checkpoint's path or URL",
         resume_source,
-        metavar="never|auto|PATH",
+        metavar="requeue|never|auto|PATH",
     )
     checkpoint_steps: int = _checkpoints(
         500, "write a checkpoint every N steps and after each epoch (0: only at the end of the run)"

@@ -140,7 +140,7 @@ def address(value: Any) -> str:
 
 
 def resume_source(value: Any) -> str:
-    """never, auto, or the path or URL of a checkpoint"""
+    """requeue, never, auto, or the path or URL of a checkpoint"""
     return "never" if str(value).lower() in _YAML_OFF else path(value)
 
 

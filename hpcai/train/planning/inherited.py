@@ -176,7 +176,7 @@ def _resumed_meta(options: Options) -> dict[str, Any]:
     place = options.resume
     if place == "auto":
         place = options.checkpoint_dir or options.run_dir or "never"
-    if place == "never" or hub.is_name(place):
+    if place in ("requeue", "never") or hub.is_name(place):
         return {}
     try:
         return finding.newest(place).meta

@@ -119,7 +119,7 @@ def model_files(options: Options) -> list[Named]:
     places = {
         "--weights": options.weights,
         "--teacher": options.teacher,
-        "--resume": None if options.resume in ("auto", "never") else options.resume,
+        "--resume": None if options.resume in ("requeue", "auto", "never") else options.resume,
         "--tokenizer": options.tokenizer,
         "--run-dir": options.run_dir,
         "--checkpoint-dir": options.checkpoint_dir,
