@@ -132,10 +132,11 @@ class RunFolder(NamedTuple):
         resumed, _ = self.resumed()
         return os.path.realpath(resumed.path("")) != os.path.realpath(self.open_store().path(""))
 
-    def has_unfinished_branch(self) -> bool:
+    def has_unfinished_branch(self, recorded_origin: str = "") -> bool:
         """Return whether the folder's run began at `origin` and is under way. On rank 0.
 
         If that run has finished or got a NaN, the user who names the origin means to go back.
+        `recorded_origin` counts for the trainer, whose checkpoints have none.
         """
         newest = self._replace(resume="auto").newest() if self.origin else None
         if newest is None:
@@ -143,7 +144,7 @@ class RunFolder(NamedTuple):
         about = newest.meta.get("state", {})
         summary = {} if self.path is None else step_log.read_summary(self.path / "summary.json")
         is_over = about.get("has_new_nan") or summary.get("steps") == newest.step
-        return about.get("origin") == self.origin and not is_over
+        return about.get("origin", recorded_origin) == self.origin and not is_over
 
     def prepare(self, comm: Communicator) -> Store:
         """Check that checkpoints can be written, remove incomplete ones, and return the store.

@@ -45,4 +45,4 @@ def test_checkpoints_behind_a_link_are_moved_aside_within_its_target(tmp_path):
     assert saved(tmp_path) == []
     assert (tmp_path / "scratch/previous-1" / naming.name_of(1)).is_dir()
     moved = {path.name for path in (tmp_path / "previous-1").iterdir()}
-    assert moved == {"events.jsonl", "metrics.jsonl", "summary.json"}
+    assert moved == {".job.json", "events.jsonl", "metrics.jsonl", "summary.json"}

@@ -476,7 +476,7 @@ def test_a_run_of_the_trainer_is_not_taken_for_ones_own(tmp_path):
         ({"metrics_file": ""}, "metrics_file: expected a path"),
         ({"quiet": "no"}, "quiet: expected"),
         ({"signals": ["TERM", "NONE"]}, "signals: expected a list"),
-        ({"resume": True}, "resume: expected 'auto'"),
+        ({"resume": True}, "resume: expected 'requeue'"),
         ({"checkpoint_steps": 0}, "checkpoint_steps: expected an integer from 1"),
         ({"checkpoint_minutes": float("nan")}, "checkpoint_minutes: expected a number above 0"),
         ({"keep_checkpoints": 0}, "keep_checkpoints"),

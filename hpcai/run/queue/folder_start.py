@@ -87,13 +87,13 @@ def folder_start(folder: RunFolder, stage: Any, may_displace: bool) -> FolderSta
     resume = IN_REQUEUE if folder.origin else folder.resume
     is_asked = continuation.is_asked_by_variable(is_strict=folder.resume == IN_REQUEUE)
 
-    works = {str(folder.run_dir): _read(folder)}
+    present = _read(folder)
+    works = {str(folder.run_dir): present}
     if folder.origin:
         # The checkpoint is the user's word too, so the variable continues only what began there.
-        has_begun_there = works[str(folder.run_dir)].origin == folder.origin
-        is_asked = is_asked and (has_begun_there or folder.has_unfinished_branch())
+        is_asked = is_asked and folder.has_unfinished_branch(present.origin)
     if start.restarts or is_asked:
-        works = _set_aside(folder, works[str(folder.run_dir)], is_asked) | works
+        works = _set_aside(folder, present, is_asked) | works
     run_dir = continuation.continued_work(start, works, resume, is_asked)
 
     if run_dir is None and folder.has_unfinished_branch():
