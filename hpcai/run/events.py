@@ -41,7 +41,7 @@ class Events:
         self.comm = comm
         self.line: ProgressLine | None = None
         self.is_open = False
-        self._folder = folder
+        self.folder = folder
         self._monitoring = monitoring
         self._warned: set[str] = set()
         self._sinks: list[Sink] = []  # those that are open
@@ -67,11 +67,11 @@ class Events:
         """
         self.is_open = True
         self.line = line
-        if path := self._monitoring.metrics_path(self._folder):
+        if path := self._monitoring.metrics_path(self.folder):
             self._metrics = MetricsFile(path, after_step=about["step"], backlog=self._backlog)
             self._metrics.keeps_cut_lines = goes_back
         self._backlog.clear()
-        for sink in self._monitoring.all_sinks(self._folder, lambda: self.comm):
+        for sink in self._monitoring.all_sinks(self.folder, lambda: self.comm):
             # A copy, since a program's own sink may keep or change the dict.
             sink.open(copy.deepcopy(about))
             # Listed only once open, so that `close` skips a sink that failed to open.

@@ -105,6 +105,7 @@ class Job:
         self.origin = self.source.origin
         self._start = start
         self._has_record = False
+        self.events = Events(None, settings.monitoring, comm)
         self._use_folder(self.folder)
         self.saver: Saver | None = None
         self.step = self.saved_step = self.reported_step = 0
@@ -188,7 +189,7 @@ class Job:
         self.folder = folder
         self.path = None if folder is None else folder.path
         self.locks = Locks([] if folder is None else folder.local_folders())
-        self.events = Events(self.path, self.settings.monitoring, self.comm)
+        self.events.folder = self.path
 
     def _write_record(self, is_finished: bool = False) -> None:
         """Say beside the checkpoints whose they are."""
