@@ -1,9 +1,11 @@
-"""job_histories.py FOLDER CLIENT SEED...: two jobs of a client go through random histories.
+"""job_histories.py FOLDER CLIENT SEED...: two experiments of a client go through random histories.
 
-The law: the furthest complete state of each job stays on disk, and no job continues another's.
-Besides, a job that was preempted resumes there or later, also when it is submitted again.
+The laws: no start continues another experiment unasked, and the furthest complete state of each
+stays on disk. A job that was preempted resumes there or later, and so does a new job that asks for
+it. The experiments differ in an argument, a variable or their data, and may share their directory.
+queue_histories.py has the law of exit codes.
 
-A state counts the steps that each job has made in it. The clients are the real ones, on one rank.
+A state counts the steps that each experiment has made in it. The clients are the real ones, on one rank.
 The queue is a stand-in: each allocation is a forked child with the variables of a batch job, and an
 audit hook kills it or fails its calls. For a program with its own checkpoints a few lines also take
 the place of job.sh.
@@ -20,6 +22,7 @@ import shutil
 import signal
 import sys
 import traceback
+import uuid
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -27,7 +30,7 @@ import numpy as np
 
 EVENTS = 14
 SAVE_STEPS = 2
-RECORDS = (".slurm-*", ".checkpoints-*", "**/_hpcai-*.json")
+RECORDS = (".slurm-*", ".checkpoints-*", "**/_hpcai-*.json", "run-*/.job.json")
 
 
 @dataclass
@@ -37,13 +40,17 @@ class Job:
     restarts: int = 0
     furthest: int = 0
     preempted_at: int = 0
+    differs_in: str = "argument"
+    asks: bool = False
+    has_begun_anew: bool = False
 
 
 class Own:
-    """A client that keeps hpcai's checkpoints. Its directory says whose they are."""
+    """A client that keeps hpcai's checkpoints, with its default of `resume`."""
 
     def __init__(self, rng):
         self.keep = rng.choice([1, 2, 3])
+        self.directory = rng.choice(["run-shared", "run-{}"])
 
     def checkpoints(self):
         return list(Path().glob("run-*/**/step-*"))
@@ -56,15 +63,21 @@ class Own:
             with contextlib.suppress(CheckpointError, ValueError):
                 reader = format.open_checkpoint(storage.open_store(path.parent), path.name)
                 reader.check()
-                yield np.eye(2)[int(path.parts[0][-1])] * reader.step
+                yield self.counts_of(reader)
 
 
 class Run(Own):
+    def counts_of(self, reader):
+        import hpcai
+
+        with hpcai.Run(None, hpcai.comm.alone(), resume=reader.path, quiet=True) as run:
+            return run.track(counts=np.zeros(2))
+
     def train(self, index, on_step):
         import hpcai
 
         options = {"checkpoint_steps": SAVE_STEPS, "keep_checkpoints": self.keep, "quiet": True}
-        with hpcai.Run(f"run-{index}", hpcai.comm.alone(), **options) as run:
+        with hpcai.Run(self.directory.format(index), hpcai.comm.alone(), **options) as run:
             counts = run.track(counts=np.zeros(2))
             for _ in run.steps(10**6):
                 on_step(counts)
@@ -72,13 +85,21 @@ class Run(Own):
 
 
 class Fit(Own):
+    """The learning rate says whose a checkpoint is."""
+
+    RATES = (0.01, 0.02)
+
+    def counts_of(self, reader):
+        return np.eye(2)[self.RATES.index(reader.meta["options"]["lr"])] * reader.step
+
     def train(self, index, on_step):
         import hpcai
 
         x = np.ones((4000, 2), np.float32)
         y = np.arange(4000) % 2
-        options = {"checkpoint_steps": SAVE_STEPS, "keep_checkpoints": self.keep, "resume": "auto"}
-        options |= {"hidden": (2,), "batch": 1, "steps": 1000, "run_dir": f"run-{index}"}
+        options = {"checkpoint_steps": SAVE_STEPS, "keep_checkpoints": self.keep, "steps": 1000}
+        options |= {"hidden": (2,), "batch": 1, "lr": self.RATES[index]}
+        options["run_dir"] = self.directory.format(index)
 
         def after_step(values):
             on_step(np.eye(2)[index] * (values["step"] - 1))
@@ -272,6 +293,22 @@ def plant(fault, countdown):
     sys.addaudithook(hook)
 
 
+def choose_experiment(job):
+    """Make this process a new start, in which only one thing shows which experiment it is."""
+    sys.argv[:] = ["train"]
+    if job.differs_in == "argument":
+        sys.argv.append(f"--fold={job.index}")
+    elif job.differs_in == "variable":
+        os.environ["FOLD"] = str(job.index)
+    else:
+        Path("../data.csv").write_text(str(job.index))
+    os.environ.pop("HPCAI_RESUME", None)
+    if job.asks:
+        os.environ["HPCAI_RESUME"] = "auto"
+    if continuation := sys.modules.get("hpcai.run.queue.continuation"):
+        continuation._PROCESS = continuation._lineage = uuid.uuid4().hex  # a fork has inherited it
+
+
 def allocation(client, job, steps, fault, countdown):
     """Run in a child. Return its exit code, the state before each step, and its log."""
     log, trace = Path("..", "log"), Path("..", "states")
@@ -284,7 +321,7 @@ def allocation(client, job, steps, fault, countdown):
         for stream in (1, 2):
             os.dup2(os.open(log, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND), stream)
         signal.alarm(200)
-        sys.argv[:] = ["train", f"--data={job.index}"]
+        choose_experiment(job)
         os.environ["HPCAI_JOB_FILE"] = os.path.abspath(f".slurm-{job.number}")
         os.environ.update(SLURM_JOB_ID=str(job.number), SLURM_RESTART_COUNT=str(job.restarts))
         os.environ.update(SLURM_NTASKS="1", SLURM_JOB_NAME="train")
@@ -345,10 +382,16 @@ def history(name, seed, trace):
     client = CLIENTS[name](rng)
     trace.append(vars(client))
     numbers = itertools.count(3)
-    jobs = [Job(0, 1), Job(1, 2)]
+    differs_in = rng.choice(["argument", "variable", "data"])
+    jobs = [Job(0, 1, differs_in=differs_in), Job(1, 2, differs_in=differs_in)]
+    is_shared = "{}" not in (getattr(client, "directory", "") or "") and name != "program"
+    started = set()
     for _ in range(EVENTS):
         job = jobs[rng.random() < 0.35]
         fault = rng.choice(["", "", "", "kill", "kill", "full disk", "passing error", "damage"])
+        if job.asks and is_shared and started - {job.index}:  # the other has come between
+            job.asks = False
+            job.preempted_at = 0
         if rng.random() < 0.4:
             trace.append(meddle(client, rng))
         records = sorted(path for pattern in RECORDS for path in Path().glob(pattern))
@@ -363,18 +406,33 @@ def history(name, seed, trace):
         trace.append(f"{job}, {fault} {damaged or countdown}, {steps} steps: {first}, code {code}")
         assert not (first and first[1 - job.index]), "it has resumed the other job's state"
         assert not first or first[job.index] >= job.preempted_at, "it has gone back"
+        assert not first or first[job.index] <= job.furthest, "it has steps that it never made"
+        # The pattern of a program's checkpoints is the user's word.
+        if first and not (job.restarts or job.asks or name == "program"):
+            assert not first[job.index], "a new job has continued unasked"
+            job.has_begun_anew |= job.furthest > 0
+        is_refused = code == 2 and "HPCAI_RESUME=auto" in log and not states
+        assert not (is_refused and job.preempted_at), "a job cannot continue its own work"
         if damaged and damaged.exists() and damaged.read_text() == broken:
-            assert code == 85 or damaged.name in log, "the error does not name the record"
+            is_named = damaged.name in log
+            assert code == 85 or is_refused or is_named, "the error does not name the record"
             damaged.write_text(text)
         elif not fault:
-            assert code == 85 or "is not requeued" in log, "an undisturbed allocation has failed"
+            is_stopped = code == 85 or "is not requeued" in log
+            assert is_stopped or is_refused, "an undisturbed allocation has failed"
         check(client, jobs)
+        started.add(job.index)
         if code == 85 and fault != "full disk":
             job.preempted_at = int(states[steps - 1][job.index]) + 1
         if code in (85, -signal.SIGKILL) and rng.random() < 0.7:
             job.restarts += 1
         else:
             job.number, job.restarts = next(numbers), 0
+            # A careful user asks only where the variable can mean nothing but her own experiment.
+            is_unique = not job.has_begun_anew and not (is_shared and len(started) > 1)
+            job.asks = is_unique and rng.random() < 0.7
+            if not (job.asks or name == "program"):
+                job.preempted_at = 0
 
 
 def main(folder, name, *seeds):

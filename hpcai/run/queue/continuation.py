@@ -77,7 +77,7 @@ def continued_work(
     """
     if resume == "never":
         return None
-    own = {key: work for key, work in works.items() if _is_requeue(start, work)}
+    own = {key: work for key, work in works.items() if is_requeue(start, work)}
     key = _same_stage(start, own, may_extend=False)
     if key is not None:
         if not (own[key].is_whole or is_asked or resume == "auto"):
@@ -118,7 +118,7 @@ def taken_over(start: TrainingRecord, work: TrainingRecord) -> TrainingRecord:
     )
 
 
-def _is_requeue(start: TrainingRecord, work: TrainingRecord) -> bool:
+def is_requeue(start: TrainingRecord, work: TrainingRecord) -> bool:
     """Return whether an earlier allocation of the start's job was the last to use the work."""
     # The job's file comes first, since a requeue by --resubmit keeps the file but not the id.
     job = start.job_file or start.job

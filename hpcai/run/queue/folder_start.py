@@ -93,7 +93,13 @@ def folder_start(folder: RunFolder, stage: Any, may_displace: bool) -> FolderSta
         # The checkpoint is the user's word too, so the variable continues only what began there.
         is_asked = is_asked and folder.has_unfinished_branch(present.origin)
     if start.restarts or is_asked:
-        works = _set_aside(folder, present, is_asked) | works
+        # The variable means the folder's present program, and no run that the user has left behind.
+        aside = {
+            path: work
+            for path, work in _set_aside(folder).items()
+            if work.lineage == present.lineage != "" or continuation.is_requeue(start, work)
+        }
+        works = aside | works
     run_dir = continuation.continued_work(start, works, resume, is_asked)
 
     if run_dir is None and folder.has_unfinished_branch():
@@ -106,6 +112,8 @@ def folder_start(folder: RunFolder, stage: Any, may_displace: bool) -> FolderSta
         fresh = folder if folder.origin else folder._replace(resume="never")
         return FolderStart(folder, fresh, start, None, may_displace or bool(folder.origin))
     work = works[run_dir]
+    if work is not present:
+        log.notice(f"This run was moved to {run_dir} by a later one, and goes on there.")
     continued = folder._replace(run_dir=run_dir, resume="auto")
     if folder.origin and not continued.open_store().names():  # it has not saved since it began
         continued = continued._replace(resume=folder.resume)
@@ -114,23 +122,13 @@ def folder_start(folder: RunFolder, stage: Any, may_displace: bool) -> FolderSta
     return FolderStart(folder, continued, record, process, may_displace=True)
 
 
-def _set_aside(
-    folder: RunFolder, present: TrainingRecord, is_asked: bool
-) -> dict[str, TrainingRecord]:
+def _set_aside(folder: RunFolder) -> dict[str, TrainingRecord]:
     """Return the records of the folder's previous-N directories, the oldest first."""
     if folder.checkpoint_dir or folder.path is None:  # such checkpoints do not move with a record
         return {}
-    paths = [
-        path for path in folder.path.glob("previous-*") if naming.PREVIOUS.fullmatch(path.name)
-    ]
+    paths = [path for path in folder.path.glob("*") if naming.PREVIOUS.fullmatch(path.name)]
     paths.sort(key=lambda path: int(path.name.removeprefix("previous-")))
-    records = {str(path): _read(folder._replace(run_dir=path)) for path in paths}
-    # The variable means the folder's present program, and no run that the user has left behind.
-    return {
-        path: record
-        for path, record in records.items()
-        if record.process and (record.lineage == present.lineage or not is_asked)
-    }
+    return {str(path): _read(folder._replace(run_dir=path)) for path in paths}
 
 
 def _record_place(folder: RunFolder) -> str:
