@@ -35,8 +35,7 @@ UNREACHED = {
     "program_warnings",  # of `hpcai submit`
     *("_hear", "_poll_others", "_look_from_outside", "_cure_for_no_gpu"),  # of `hpcai torch`
     "_note_missing_gpus",  # needs a GPU
-    *("warn_unless_loadable", "about_training"),  # need Lightning, and the next ones transformers
-    *("_collect", "of_unsaved_tensors", "reshuffles", "random_states", "loader_has_drawn"),
+    *("warn_unless_loadable", "about_training"),  # need Lightning
 }
 """The guarded functions that no program here reaches. Most need a launcher, accelerate or a scan."""
 

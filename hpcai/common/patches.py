@@ -468,10 +468,11 @@ PATCHES = {
         targets=("transformers.trainer:DEFAULT_CALLBACKS", "transformers.trainer:Trainer.train"),
         when=f"the import of transformers' Trainer, with {BRIDGE} under a launcher",
         reason="Saves a checkpoint and exits after SIGUSR1, and resumes only from a whole one",
-        noticed="Two more callbacks, and markers and a record in `output_dir`. The same command "
+        noticed="Three more callbacks, and markers and a record in `output_dir`. The same command "
         "finds `args.resume_from_checkpoint` set if its training is unfinished. A resume skips a "
         "half-written checkpoint, and sets the loader's epoch. Another unfinished training's "
-        "checkpoints are moved aside",
+        "checkpoints are moved aside. Each checkpoint has a file `_epoch-RANK.pt`, by which an "
+        "interrupted training keeps its order and its callbacks' state, and omits `eval_on_start`",
         written_for=TRANSFORMERS,
         without="Trainer saves no checkpoint when the job is preempted",
         needs=(

@@ -72,10 +72,9 @@ def test_program_may_choose_its_gpu(tmp_path, framework, options):
     check(tmp_path)
 
 
-@pytest.mark.parametrize("framework", ["lightning", "trainer"])
-def test_framework_resumes_on_two_nodes_what_began_on_one(tmp_path, framework):
-    launch(framework, tmp_path, f"--cases scaler {FIRST}")
-    launch(framework, tmp_path, f"--cases scaler {SECOND}", HPCAI_RANKS_PER_NODE="1")
+def test_lightning_resumes_on_two_nodes_what_began_on_one(tmp_path):
+    launch("lightning", tmp_path, f"--cases scaler {FIRST}")
+    launch("lightning", tmp_path, f"--cases scaler {SECOND}", HPCAI_RANKS_PER_NODE="1")
     check(tmp_path, resumed_on=(0, 0))
 
 

@@ -42,7 +42,7 @@ OTHER_SIGNALS = {"lightning-requeue_signal": "USR2"}
 DIFFER_LATER = ()
 """The check says "exact", but the weights differ after its last step."""
 
-DIFFER_OTHERWISE = ("trainer-unsaved_average",)
+DIFFER_OTHERWISE = ("trainer-unsaved_average", "trainer-exported_args")
 """The check says "exact", and so are the optimizer's weights, but something else differs."""
 
 END_IN_THE_SAVE = ("trainer-crash", "trainer-leave")
@@ -73,8 +73,8 @@ def cases():
     for names, ranks, step in ((on_one, 1, 4), (on_two, 2, 2)):
         for framework in names:
             for name in sorted(names[framework]):
-                ends_at_step_4 = name == "short_epoch"
-                found.append((framework, name, ranks, 2 if ends_at_step_4 else step))
+                ends_early = name in ("short_epoch", "new_seeds", "long_stream")
+                found.append((framework, name, ranks, 2 if ends_early else step))
     return found
 
 

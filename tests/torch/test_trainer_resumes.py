@@ -1,9 +1,8 @@
-"""A preempted job of transformers' Trainer equals the undisturbed one, or was warned at its start.
+"""A preempted job of transformers' Trainer equals the undisturbed one, or is not requeued.
 
 To test another version of transformers, put it on PYTHONPATH.
 """
 
-import importlib.metadata
 import importlib.util
 import json
 import os
@@ -17,7 +16,7 @@ import pytest
 
 from hpcai.errors import UsageError
 from tests.support import command, shared_launch
-from tests.support.pytorch.trainer_table import TABLE
+from tests.support.pytorch.trainer_table import OTHER_DRAWS, TABLE
 from tests.support.submit.slurm_cluster import Cluster, refused
 
 LIBRARIES = ("torch", "accelerate", "transformers")
@@ -33,7 +32,7 @@ PROGRAMS = Path(__file__).with_name("programs")
 VARIABLES = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
 STEPS = range(1, 7)
 
-PROMISED = ("manual", "accumulation", "save_only_model")
+PROMISED = ("manual", "accumulation", "save_only_model", "group_by_length", "on_epoch_begin")
 
 SET_UPS = [
     *(pytest.param(name, 2, marks=pytest.mark.promise) for name in PROMISED),
@@ -89,15 +88,17 @@ def warnings_in(values):
     return "\n".join(value for value in values if str(value).startswith("warning"))
 
 
-def first_warnings(folder, step):
-    """Return the warnings before the second step and before the first exit."""
-    values = notes(folder, step, "said", "rate", "exit")
-    events = [index for index, value in enumerate(values) if not isinstance(value, str)]
-    return warnings_in(values[: events[1]])
+def indices_by_epoch(folder, step, ranks):
+    """Return the indices of the samples that all ranks together got in each epoch of 3 steps."""
+    batches = [notes(folder, step, "samples", rank=rank) for rank in range(ranks)]
+    return [
+        sorted(int(row[0]) for own in batches for batch in own[first : first + 3] for row in batch)
+        for first in (0, 3)
+    ]
 
 
 @pytest.mark.parametrize("name, ranks", SET_UPS)
-def test_a_setup_resumes_exactly_or_is_warned_of(folder, name, ranks):
+def test_a_setup_resumes_whole_or_is_not_requeued(folder, name, ranks):
     def history(step):
         return [notes(folder, step, "samples", "rate", "weights", rank=r) for r in range(ranks)]
 
@@ -106,12 +107,16 @@ def test_a_setup_resumes_exactly_or_is_warned_of(folder, name, ranks):
     assert all(notes(folder, step, "weights") for step in STEPS)
     assert not list(folder.glob("*/_*"))
     differing = [step for step in STEPS if history(step) != history(0)]
-    if TABLE[name]:
-        assert all(TABLE[name] in first_warnings(folder, step) for step in STEPS)
-        assert differing, "the warning is needless"
+    said = [warnings_in(notes(folder, step, "said")) for step in STEPS]
+    assert bool(differing) == bool(TABLE[name])
+    if TABLE[name] in (None, OTHER_DRAWS):
+        assert not any(said)
     else:
-        assert not differing
-        assert not any(warnings_in(notes(folder, step, "said")) for step in STEPS)
+        assert all(TABLE[name] in said[step - 1] for step in differing)
+        assert all("not requeued" in said[step - 1] for step in differing)
+    if TABLE[name] == OTHER_DRAWS:
+        for step in STEPS:
+            assert indices_by_epoch(folder, step, ranks) == [list(range(6 * ranks))] * 2
 
 
 @on_two_ranks("save_only_model")
@@ -329,15 +334,22 @@ def test_a_fresh_start_moves_only_an_unfinished_training_aside(tmp_path, max_ste
     assert len(list(tmp_path.glob("checkpoint-*" if stays else "_unfinished-1/*"))) == 2
 
 
-def test_transformers_4_on_cpu_ranks_is_warned_of(tmp_path):
-    if not importlib.metadata.version("transformers").startswith("4."):
-        pytest.skip("needs transformers 4")
-    code, _, err = launch(2, tmp_path, "preempt", "manual", WITHOUT_CURE="1")
+@pytest.mark.parametrize(
+    "name, ranks_before, words",
+    [
+        ("manual", 2, "global batch size and dataset length (4, 12)"),
+        ("model_only_crash", 1, "which save_only_model wrote"),
+    ],
+)
+def test_only_the_user_s_word_resumes_with_a_loss(tmp_path, name, ranks_before, words):
+    code, _, err = launch(ranks_before, tmp_path, "preempt", name)
     assert code == 0, err
-    assert "transformers 4 cannot" in first_warnings(tmp_path / "manual", 1)
-    code, _, err = launch(2, tmp_path, "resume", "manual", WITHOUT_CURE="1")
+    code, _, err = launch(1, tmp_path, "resume", name, HPCAI_RESTARTS="1")
     assert code != 0
-    assert "cpu:0" in err
+    assert words in err
+    code, _, err = launch(1, tmp_path, "resume", name, HPCAI_RESTARTS="1", HPCAI_RESUME="auto")
+    assert code == 0, err
+    assert all(notes(tmp_path / name, step, "weights") for step in STEPS)
 
 
 def write_model_and_texts(folder):

@@ -1,7 +1,7 @@
 """The callbacks by which transformers' Trainer survives preemption. See preemption.py.
 
 trainer_folder.py chooses the checkpoint to resume, trainer_checkpoints.py tells whole ones from
-half-written ones, and trainer_warnings.py knows the set-ups that Trainer cannot resume exactly.
+half-written ones, and trainer_resume.py restores what Trainer's own resume would lose.
 """
 
 from __future__ import annotations
@@ -12,41 +12,53 @@ import operator
 import sys
 import traceback
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import torch
+import transformers
 
 from hpcai.common import patches
 from hpcai.run.queue import ownership
 from hpcai.torch.backend import backends
-from hpcai.torch.frameworks import trainer_generator, trainer_warnings
+from hpcai.torch.frameworks import trainer_resume
 from hpcai.torch.frameworks.preemption import (
     ALLOW_CLASSES_ADVICE,
     WatchedTraining,
     warn_unless_loadable,
 )
 from hpcai.torch.frameworks.trainer_folder import TrainerFolder
-
-try:
-    from transformers.trainer_callback import TrainerCallback
-except ImportError:  # `install` warns of it
-    TrainerCallback = object  # type: ignore[assignment, misc, unused-ignore]
+from hpcai.torch.frameworks.trainer_resume import EpochCallback, TrainerCallback
 
 HOW_TO_RESUME = (
     "keep output_dir the same, and call os.makedirs(output_dir, exist_ok=True); "
     "trainer.train(resume_from_checkpoint=get_last_checkpoint(output_dir))"
+)
+UNKNOWN_POSITION_REASON = (
+    "a resume would repeat or skip samples, unless TrainingArguments has ignore_data_skip=False "
+    "and dataloader_in_order=True"
+)
+SHORT_EPOCH_REASON = (
+    "an epoch ends where Trainer cannot foresee it, so a resume would take the wrong samples. Give "
+    "the dataset a __len__, and let no callback set should_epoch_stop"
+)
+UNSAVED_STATE_REASON = (
+    "{} changes during training, but a resume would reset it. Save it in the callback's on_save, "
+    "and load it in on_train_begin; an ExportableState lists it under 'attributes'"
 )
 
 
 def install(module: Any) -> None:
     """Add the callbacks to each Trainer that is made from now on."""
     ownership.this_command()
-    patches.apply(
+    is_patched = patches.apply(
         "preemption of transformers",
         DEFAULT_CALLBACKS=lambda callbacks: operator.iadd(callbacks, [RequeueCallback]),
         train=_watching,
     )
+    # Version 4 loads the optimizer of several CPU ranks to "cpu:0", which PyTorch refuses. The
+    # priority puts this after PyTorch's own devices.
+    if is_patched and _version() < (5,):
+        torch.serialization.register_package(99, lambda _: None, _stay_on_cpu)
 
 
 def _watching(train: Callable[..., Any]) -> Callable[..., Any]:
@@ -127,9 +139,8 @@ class PreemptionCallback(TrainerCallback):
         self._has_asked = False
         self._is_extra = False
         self._has_raised_limit = False
-        self._has_stepped = False
         self._saved_step: int | None = None
-        self._random_states: trainer_warnings.GlobalRandomStates | None = None
+        self._steps = 0
 
     def close(self, error: BaseException | None = None) -> None:
         """Give the signals and the program's arguments back. Without an error it has finished."""
@@ -142,49 +153,43 @@ class PreemptionCallback(TrainerCallback):
             self._undo.__exit__(InterruptedError, InterruptedError(), None)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        """Take the signals, and warn of what a resume would change."""
+        """Take the signals, and say if a resume would lose something."""
         self.close(MemoryError())  # auto_find_batch_size begins again after an error
-        self._move_last()
         step = state.global_step
+        checkpoint = self._resumed_path or self._folder.checkpoint(step)
+        loader = given["train_dataloader"]
+        self._epochs = EpochCallback(self._trainer, loader, str(checkpoint))
+        self._undo.callback(self._trainer.pop_callback, self._epochs)
+        self._keep_order()
         self._folder.begin(step)
         self._training = self._undo.enter_context(
             WatchedTraining(args.world_size, args.device, str(args.output_dir), step, HOW_TO_RESUME)
         )
         self._training.answer_signals()
         self._training.note_weights(str(getattr(given["model"], "name_or_path", "")))
-        loader = given["train_dataloader"]
-        if args.process_index == 0:
-            for text in trainer_warnings.of_setup(self._trainer, loader):
-                self._training.warn(text)
+        self._unsaved = trainer_resume.unsaved_state(self._trainer)
+        if args.ignore_data_skip or not getattr(loader, "in_order", True):
+            self._training.resume_only_if_asked(UNKNOWN_POSITION_REASON)
+        if self._epochs.resumed:  # early stopping would count one more evaluation
+            self._change(args, eval_on_start=False)
         if step:
             _set_epoch(loader, int(state.epoch))
 
-    def on_epoch_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        """Note the random states before the first batch is loaded."""
-        if state.global_step == 0 and not trainer_warnings.reshuffles(given["train_dataloader"]):
-            self._random_states = trainer_warnings.random_states()
+    def on_epoch_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Complete a resume."""
+        self._epochs.undo_repeated_hooks()
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Complete a resume, or warn if loading the first batches drew random numbers."""
-        if state.global_step and not self._has_stepped:
-            checkpoint = self._resumed_path or self._folder.checkpoint(state.global_step)
-            trainer_generator.follow_rank(self._trainer, Path(checkpoint))
-        self._move_last()
+        """Undo what was prepared for a checkpoint."""
+        self._keep_order()
         self._folder.end_writing()  # an evaluation may have decided against a checkpoint
         self._undo_arguments.close()
-        if self._random_states and trainer_warnings.loader_has_drawn(self._random_states):
-            self._training.warn(trainer_warnings.RANDOM_LOADER_WARNING)
-        self._random_states = None
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Vote. After an epoch's last step, its evaluation still comes before the checkpoint."""
-        if not self._has_stepped:
-            for text in trainer_warnings.of_unsaved_tensors(self._trainer):
-                self._training.warn(text)
-        if control.should_epoch_stop and not control.should_training_stop and state.epoch % 1:
-            self._training.warn(trainer_warnings.SHORT_EPOCH_WARNING)
-        self._has_stepped = True
+        self._steps += 1
         self._training.vote()
+        self._look_for_losses(state, control)
         self._folder.prune_extras(state.best_model_checkpoint)  # all ranks have saved by now
         if state.epoch % 1:
             self._ask_if_leaving(args, state, control)
@@ -197,7 +202,7 @@ class PreemptionCallback(TrainerCallback):
 
     def on_evaluate(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Mark the checkpoint that may follow an evaluation."""
-        if self._has_stepped and (control.should_save or args.save_strategy == "best"):
+        if self._steps and (control.should_save or args.save_strategy == "best"):
             self._begin_writing(args, state)
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
@@ -223,10 +228,26 @@ class PreemptionCallback(TrainerCallback):
         self._folder.prune_extras(state.best_model_checkpoint)
         self._folder.finish()
 
-    def _move_last(self) -> None:
+    def _keep_order(self) -> None:
         handler = self._trainer.callback_handler
-        others = [callback for callback in handler.callbacks if callback is not self]
-        handler.callbacks = [*others, self]  # a new list, since the handler iterates over its own
+        others = [
+            callback for callback in handler.callbacks if callback not in (self._epochs, self)
+        ]
+        # A new list, since the handler iterates over its own.
+        handler.callbacks = [self._epochs, *others, self]
+
+    def _look_for_losses(self, state: Any, control: Any) -> None:
+        """Forbid a requeue as soon as a step shows that its resume would not be whole."""
+        training = self._training
+        is_cut = control.should_epoch_stop and state.epoch % 1
+        is_stream = state.num_train_epochs == sys.maxsize  # which Trainer takes for one long epoch
+        if (is_cut or (is_stream and state.epoch > 1)) and not control.should_training_stop:
+            training.resume_only_if_asked(SHORT_EPOCH_REASON)
+        # Reading the tensors makes a GPU wait, so only after steps 1, 2, 4, 8 and so on.
+        if self._steps.bit_count() == 1 or training.is_leaving:
+            for name, digest in trainer_resume.unsaved_state(self._trainer).items():
+                if digest != self._unsaved.get(name):
+                    training.resume_only_if_asked(UNSAVED_STATE_REASON.format(name))
 
     def _mark_if_saving(self, args: Any, state: Any, control: Any) -> None:
         if control.should_save:
@@ -256,7 +277,7 @@ class PreemptionCallback(TrainerCallback):
         self._change(args, **_arguments_of_last_checkpoint(args, control.should_save))
         if self._is_extra and getattr(state, "best_global_step", None) == state.global_step:
             state.best_global_step = None  # or a later save would make this one the best model
-        self._has_asked = True
+        self._has_asked = self._epochs.notes["is_preempted"] = True
         control.should_save = True
 
     def _restore_arguments(self, args: Any, step: int) -> None:
@@ -271,6 +292,14 @@ class PreemptionCallback(TrainerCallback):
             uploads.wait_until_done()
 
 
+def _version() -> tuple[int, ...]:
+    return tuple(map(int, transformers.__version__.split(".")[:2]))
+
+
+def _stay_on_cpu(storage: Any, device: str) -> Any:
+    return storage if device == "cpu:0" else None
+
+
 def _set_epoch(loader: Any, epoch: int) -> None:
     """Make the calls of `set_epoch` that Trainer makes in an epoch without a resume.
 
@@ -279,7 +308,7 @@ def _set_epoch(loader: Any, epoch: int) -> None:
     """
     receivers = [loader]
     # An older Trainer never gives this sampler an epoch, so it would keep ours for ever.
-    if trainer_warnings.version() >= (5, 17):
+    if _version() >= (5, 17):
         outer = getattr(loader, "batch_sampler", None)
         receivers.append(getattr(outer, "batch_sampler", None))
     for receiver in receivers:
@@ -297,7 +326,7 @@ def _arguments_of_last_checkpoint(args: Any, is_due: bool) -> dict[str, Any]:
     if args.save_strategy != "best":
         if not is_due:  # an undisturbed run could not load this checkpoint as its best model
             changed["save_strategy"] = strategy("no")
-    elif trainer_warnings.is_version_4():  # which does not note the best one, and would delete it
+    elif _version() < (5,):  # which does not note the best one, and would delete it
         changed |= {"save_strategy": strategy("no"), "save_total_limit": None}
     else:  # with "best", a worse evaluation cancels the checkpoint
         changed["save_strategy"] = strategy("steps")

@@ -1,6 +1,8 @@
 """The set-ups of tests/torch/programs/trainer_setups.py, and what a resume of each gives."""
 
-# Each set-up, with words of its warning, or None if it is exact.
+OTHER_DRAWS = "the same samples in each epoch, but other random numbers"
+
+# Each set-up, with None if it is exact, OTHER_DRAWS, or words of why a job is not requeued.
 TABLE = {
     "manual": None,
     "cosine": None,
@@ -27,16 +29,25 @@ TABLE = {
     "batch_sampler": None,
     "mixed_batch_samplers": None,
     "wrapped_batch_sampler": None,
+    "restored_stopping": None,
+    "eval_on_start": None,
+    "exported": None,
+    "teacher": None,
+    "on_epoch_begin": None,
+    "freezing": None,
+    "group_by_length": None,
+    "evaluated_groups": None,
+    "own_generator": None,
+    "new_seeds": None,
+    "long_stream": None,
+    "torch_noise": OTHER_DRAWS,
+    "python_noise": OTHER_DRAWS,
+    "noise_in_workers": OTHER_DRAWS,
+    "persistent_workers": OTHER_DRAWS,
+    "persistent_groups": OTHER_DRAWS,
     "ignore_data_skip": "ignore_data_skip=False",
-    "forgetful_stopping": "restore_callback_states_from_checkpoint=True",
-    "eval_on_start": "eval_on_start=False",
-    "on_epoch_begin": "move its code to on_step_begin",
-    "group_by_length": "no group_by_length",
-    "unsaved_average": "Save them in the callback's on_save",
+    "unsaved_average": "UnsavedAverage.value changes",
+    "exported_args": "StepCounter.state()['args'] changes",
     "short_epoch": "should_epoch_stop",
     "stream": "__len__",
-    "torch_noise": "manual_seed(index)",
-    "python_noise": "manual_seed(index)",
-    "noise_in_workers": "manual_seed(index)",
-    "persistent_workers": "dataloader_persistent_workers=False",
 }

@@ -21,12 +21,13 @@ import transformers
 import transformers.trainer
 from transformers.trainer_utils import get_last_checkpoint
 
+from hpcai.common import log
 from hpcai.run.queue import signals
 from hpcai.torch.backend import backends
-from hpcai.torch.frameworks.trainer_warnings import LOAD_ON_CPU, is_version_4
 
 RANK = int(os.environ["RANK"])
 RANKS = int(os.environ["WORLD_SIZE"])
+IS_VERSION_4 = transformers.__version__.startswith("4.")
 STEPS = 6
 LOSSES = [9, 5, 4, 3, 6, 7, 8]  # of an evaluation, by step
 SAMPLES = [
@@ -127,8 +128,64 @@ class Crash(transformers.Trainer):
 
 
 class Shrink(transformers.TrainerCallback):
-    def on_epoch_begin(self, args, state, control, model, **_):
+    def on_epoch_begin(self, args, state, control, model, optimizer, **_):
         model[2].weight.data *= 0.9
+        optimizer.param_groups[0]["weight_decay"] += 0.1
+
+
+class Freeze(transformers.TrainerCallback):
+    """Sets what no checkpoint holds, so a resume must call it again, and with the same epoch."""
+
+    is_frozen = False
+
+    def on_epoch_begin(self, args, state, control, **_):
+        self.is_frozen = state.epoch == 1
+
+    def on_pre_optimizer_step(self, args, state, control, model, **_):
+        if self.is_frozen:
+            model[0].weight.grad = None
+
+
+class EpochCounter(transformers.TrainerCallback, transformers.trainer_callback.ExportableState):
+    count = 0
+
+    def __init__(self, increment):
+        self.increment = increment
+
+    def state(self):
+        return {"args": {}, "attributes": {"count": self.count}}
+
+    def on_epoch_begin(self, args, state, control, **_):
+        self.count += self.increment
+
+    def on_train_end(self, args, state, control, **_):
+        note("weights", self.count)
+
+
+class StepCounter(transformers.TrainerCallback, transformers.trainer_callback.ExportableState):
+    """Only a new object could take its state."""
+
+    def __init__(self, first=0):
+        self.count = first
+
+    def state(self):
+        return {"args": {"first": self.count}, "attributes": {}}
+
+    def on_step_end(self, args, state, control, **_):
+        self.count += 1
+
+    def on_train_end(self, args, state, control, **_):
+        note("weights", self.count)
+
+
+class Teacher(transformers.TrainerCallback):
+    """Holds tensors that never change, and the trained model."""
+
+    def __init__(self):
+        self.parts = {"teacher": torch.nn.Linear(3, 1), "prompts": [torch.ones(3), "text"]}
+
+    def on_step_end(self, args, state, control, model, **_):
+        self.student = model
 
 
 class CuredShrink(transformers.TrainerCallback):
@@ -193,6 +250,14 @@ class MixedBatches(ShuffledBatches):
         return itertools.chain(*self.parts)
 
 
+class DrawnBatches(torch.utils.data.BatchSampler):
+    """Shuffles with a generator of its own, which runs on from epoch to epoch."""
+
+    def __init__(self, indices):
+        sampler = torch.utils.data.SubsetRandomSampler(indices, torch.Generator().manual_seed(0))
+        super().__init__(sampler, 2, drop_last=True)
+
+
 class WrappedBatches(torch.utils.data.BatchSampler):
     """Has no `set_epoch`. Trainer reaches the inner one on one rank, but not on two."""
 
@@ -250,7 +315,12 @@ def setups():
     stopping = evaluated | {"callbacks": [transformers.EarlyStoppingCallback(2)]}
     plateau = {"lr_scheduler_type": "reduce_lr_on_plateau", "lr_scheduler_kwargs": {"patience": 0}}
     grouped = {"train_sampling_strategy": "group_by_length"}
+    if IS_VERSION_4:
+        grouped = {"group_by_length": True}
+    restored = {"restore_callback_states_from_checkpoint": True}
+    by_epoch = evaluated | {"eval_strategy": "epoch"}
     workers = {"dataloader_num_workers": 1}
+    persistent = workers | {"dataloader_persistent_workers": True}
     noisy = {"data": Augmented(lambda _: torch.rand(3))}
     return {
         "manual": {},
@@ -269,7 +339,7 @@ def setups():
         "plateau": evaluated | plateau,
         "early_stopping": stopping,
         "on_save": {"callbacks": [Average()]},
-        "restored_on_save": {"callbacks": [RestoredAverage()]},
+        "restored_on_save": restored | {"callbacks": [RestoredAverage()]},
         "hub": {"push_to_hub": True, "hub_strategy": "all_checkpoints", "save_steps": 2},
         "workers": workers,
         "sized_stream": {"data": SizedStream()},
@@ -279,19 +349,29 @@ def setups():
         "mixed_batch_samplers": with_batch_sampler(MixedBatches),
         "wrapped_batch_sampler": with_batch_sampler(WrappedBatches),
         "crash": {"trainer": Crash, "callbacks": [Average()], "save_steps": 2},
+        "model_only_crash": {"callbacks": [Leave()], "save_only_model": True},
         "leave": {"callbacks": [Average(), Leave()], "save_total_limit": 1},
         "ignore_data_skip": {"ignore_data_skip": True},
-        "forgetful_stopping": stopping | {"restore_callback_states_from_checkpoint": False},
+        "restored_stopping": stopping | restored,
+        "exported": {"callbacks": [EpochCounter(1), EpochCounter(10)]},
+        "exported_args": {"callbacks": [StepCounter()]},
+        "teacher": {"callbacks": [Teacher()]},
+        "freezing": {"callbacks": [Freeze()]},
+        "evaluated_groups": grouped | by_epoch,
+        "persistent_groups": grouped | persistent,
+        "own_generator": with_batch_sampler(DrawnBatches),
+        "new_seeds": {"seed": 42 if phase == "preempt" else 43, "max_steps": 3},
+        "long_stream": {"data": Stream(), "max_steps": 3},
         "eval_on_start": stopping | {"eval_on_start": True},
         "on_epoch_begin": {"callbacks": [Shrink()]},
-        "group_by_length": {"group_by_length": True} if is_version_4() else grouped,
+        "group_by_length": grouped,
         "unsaved_average": {"callbacks": [UnsavedAverage()]},
         "short_epoch": {"callbacks": [ShortEpoch()]},
         "stream": {"data": Stream()},
         "torch_noise": noisy,
         "python_noise": {"data": Augmented(lambda _: random.random())},
         "noise_in_workers": noisy | workers,
-        "persistent_workers": workers | {"dataloader_persistent_workers": True},
+        "persistent_workers": persistent,
     }
 
 
@@ -301,7 +381,6 @@ def train(name, signal_step):
         "max_steps": STEPS,
         "per_device_train_batch_size": 2,
         "learning_rate": 0.05,
-        "restore_callback_states_from_checkpoint": True,
         "use_cpu": True,
         "disable_tqdm": True,
         "dataloader_pin_memory": False,
@@ -336,9 +415,8 @@ def has_finished():
     return '"weights"' in Path(f"{cell}.{RANK}.jsonl").read_text()
 
 
-if is_version_4() and not os.environ.get("WITHOUT_CURE"):
-    exec(LOAD_ON_CPU)
 backends.say = lambda text: note("said", text)  # which would say each text only once
+log.warn = lambda text: note("said", f"warning: {text}")
 mock_hub()
 gc.freeze()  # Trainer collects garbage at each start
 
