@@ -89,7 +89,11 @@ def continued_work(
     if resume == "auto":
         return next(reversed(list(works)), None)
     # The variable holds for a whole program, whose second stage must not continue its first.
-    earlier = {key: work for key, work in works.items() if work.process != start.process}
+    earlier = {
+        key: work
+        for key, work in works.items()
+        if not (work.is_finished and work.process == start.process)
+    }
     if not (is_asked and earlier):
         return None
     unfinished = [key for key, work in earlier.items() if not work.is_finished]

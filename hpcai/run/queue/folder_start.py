@@ -92,6 +92,9 @@ def folder_start(folder: RunFolder, stage: Any, may_displace: bool) -> FolderSta
     if folder.origin:
         # The checkpoint is the user's word too, so the variable continues only what began there.
         is_asked = is_asked and folder.has_unfinished_branch(present.origin)
+    elif is_asked and not may_displace and present.lineage == start.process:
+        # Nothing of an earlier start was there, so the variable can only mean this process's run.
+        resume = "auto"
     if start.restarts or is_asked:
         # The variable means the folder's present program, and no run that the user has left behind.
         aside = {

@@ -46,6 +46,7 @@ TABLE = {
     "the variable, two unfinished":    (BY_HAND, [WORK, OF_JOB_8], VARIABLE, "got 2: 0, 1"),
     "the variable, in a requeue":      (REQUEUE, [WORK, OF_JOB_8], VARIABLE, 0),
     "the variable, the next fold":     (BY_HAND, [FINISHED._replace(process="z")], VARIABLE, None),
+    "the variable, a second attempt":  (BY_HAND, [WORK._replace(process="z")], VARIABLE, 0),
     "the variable, the first stage":   (BY_HAND, [FINISHED, SECOND_STAGE], VARIABLE, 0),
     "a finished stage stays":          (REQUEUE, [FINISHED, SECOND_STAGE], IN_REQUEUE, 0),
     "a finished stage is skipped":     (REQUEUE._replace(stage="lr 2"), [FINISHED, SECOND_STAGE], IN_REQUEUE, 1),

@@ -30,8 +30,8 @@ def start(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
 
     def begin(job="", restarts=0, asks=False):
-        for name in ("_PROCESS", "_lineage"):
-            monkeypatch.setattr(continuation, name, uuid.uuid4().hex)
+        monkeypatch.setattr(continuation, "_PROCESS", uuid.uuid4().hex)
+        monkeypatch.setattr(continuation, "_lineage", continuation._PROCESS)
         folder_start._stages.clear()
         requeue._allocation_of.cache_clear()
         monkeypatch.setenv("SLURM_JOB_ID", job)
@@ -119,10 +119,19 @@ def test_run_refuses_a_second_experiment_and_names_both_ways(start, tmp_path, jo
 
 @pytest.mark.parametrize("asks", [False, True])
 def test_run_refuses_the_next_fold_in_its_directory(start, asks):
+    if asks:
+        preempted(run)
     start(asks=asks)
     run()
     with pytest.raises(UsageError, match="expected no earlier run"):
         run(rate=2)
+
+
+def test_the_variable_continues_a_run_within_its_process(start):
+    start(asks=True)
+    preempted(run)
+    assert run() == ([4, 5, 6], 6)
+    assert run() == ([], 6)
 
 
 @CLIENTS
