@@ -169,6 +169,15 @@ PATCHES = {
         written_for=TORCH,
         without="a scheduler's SIGTERM may end a DataLoader's workers before the checkpoint",
     ),
+    "indices of DataLoaders": Patch(
+        targets=("torch.utils.data.dataloader:_BaseDataLoaderIter._next_index",),
+        when="the first loop of `Run.batches` over a loader that a resume must read again",
+        reason="A checkpoint notes the first indices of an epoch. By these a resume tells random "
+        "transforms from another shuffle",
+        noticed="Nothing: the indices are only read",
+        written_for=TORCH,
+        without="a requeue within an epoch may be refused if the transforms are random",
+    ),
     "delayed signal handlers": Patch(
         targets=("_signal:signal", "_signal:getsignal"),
         when=f"{COMMAND}, the first process group over hpcai, `hvd.init`, or a Trainer's training",

@@ -39,9 +39,18 @@ Contents = list[tuple[Any, Any]]
 @advisory(str)
 def digest_of(batch: Any) -> str:
     """Return a digest of a batch, in a time that does not depend on its size."""
-    # A digest copies nothing, so unlike `contents_of` it can enter objects of any class.
-    values = _within(batch, DIGESTED_VALUES, enters=lambda _: True)
-    return checksum(ascii([*map(_label, values)]).encode())
+    return checksum(ascii([*map(_label, _digested(batch))]).encode())
+
+
+@advisory(list)
+def fields_of(batch: Any) -> list[str]:
+    """Return a digest of each array and string. Numbers are left out: `enumerate` adds some."""
+    return [_label(value) for value in _digested(batch) if not isinstance(value, int | float)]
+
+
+def _digested(batch: Any) -> Iterator[Any]:
+    """A digest copies nothing, so unlike `contents_of` it can enter objects of any class."""
+    return _within(batch, DIGESTED_VALUES, enters=lambda _: True)
 
 
 def _label(value: Any) -> str:

@@ -34,9 +34,20 @@ from hpcai.errors import DataError, UsageError
 from hpcai.run.job import Job
 from hpcai.run.loaders import batch_contents
 from hpcai.run.loaders.feeds import BatchFeed, EpochBatches, LoaderFeed, SeekingFeed
-from hpcai.run.loaders.loader_parts import generators_of, is_data_loader, loaders_within, set_epoch
-from hpcai.run.loaders.replayed_feeds import PreparedFeed, ReplayFeed
-from hpcai.run.loaders.wrapped_loaders import GeneratorFeed, WrapperFeed, WrapperHistory
+from hpcai.run.loaders.loader_parts import (
+    attributes_of,
+    generators_of,
+    is_data_loader,
+    loaders_within,
+    set_epoch,
+)
+from hpcai.run.loaders.wrapped_loaders import (
+    PREPARED_LOADER,
+    IterableFeed,
+    PreparedFeed,
+    WrapperFeed,
+    WrapperHistory,
+)
 from hpcai.run.tracked import arrays, generators
 from hpcai.run.tracked.forgotten import stored_members
 from hpcai.run.tracked.implicit import digest_of
@@ -58,7 +69,6 @@ MAX_MEMBERS = 32
 
 TORCH_DATA = "torch.utils.data"
 SUBSET = (TORCH_DATA, "Subset")
-PREPARED_LOADER = ("accelerate.data_loader", "DataLoaderStateMixin")
 
 _ITEMS = (int, float, str, os.PathLike, np.generic)
 # A class is known by its `__iter__`: hpcai replaces that loop, so a subclass that overrides it
@@ -107,9 +117,10 @@ def feed_of(
     # accelerate has divided the batches already, so data="shared" gets the error below.
     if data != "shared" and arrays.is_subclass(type(loader), *PREPARED_LOADER):
         return PreparedFeed(loader, job, start, replays)
-    replayed = _replayed_feed(loader, data)
+    is_wrapper = loaders_within(loader) and not is_data_loader(loader)
+    replayed = WrapperFeed if is_wrapper else IterableFeed
     if data == "own":
-        return replayed(loader, job, start, replays, "")
+        return replayed(loader, job, start, replays)
     reason = "which is not a plain DataLoader with batches of a map-style dataset"
     if _is_map_style(loader):
         # Only a SampledFeed's state has a "seed". Unless `data` says "shared", a resume keeps the
@@ -125,15 +136,6 @@ def feed_of(
             "divide the data yourself, and give data='own'"
         )
     return replayed(loader, job, start, replays, reason)
-
-
-def _replayed_feed(loader: Any, data: str | None) -> type[ReplayFeed]:
-    """Return the class of feed for a loader that the ranks do not divide."""
-    if not is_data_loader(loader):
-        return WrapperFeed if loaders_within(loader) else ReplayFeed
-    # A ReplayFeed seeds only this generator, and only if the data are declared.
-    seeded = getattr(loader.sampler, "generator", None) if data == "own" else None
-    return ReplayFeed if all(one is seeded for one in generators_of(loader)) else GeneratorFeed
 
 
 def samples_of(loader: Any) -> int | None:
@@ -174,10 +176,8 @@ class SampledFeed(SeekingFeed):
         # The program's sampler decides, since it may divide the data among fewer ranks than all.
         self._rank = self._sampler.rank if self._is_distributed else comm.rank
         self.size = self._sampler.num_replicas if self._is_distributed else comm.size
-        self._comm = comm
         self._first_step = start[0]
-        attributes = [*_attributes(loader.batch_sampler), *_attributes(self._sampler)]
-        self._own_generators = list(filter(generators.type_of, attributes))
+        self._own_generators = generators_of([loader.batch_sampler, self._sampler])
         seed = self._seed()
         # The position. A StatefulDataLoader's own is moved, so that its users see the right one.
         self._at: Any = (
@@ -281,7 +281,7 @@ class SampledFeed(SeekingFeed):
         self._is_in_doubt = _differs(comm, held) or not held
         return True
 
-    def check_resumable(self, is_tracked: bool) -> None:
+    def check_resumable(self, tracked: list[Any]) -> None:
         """Refuse data that may be each rank's own, since dividing those would skip samples."""
         if self._is_in_doubt:
             raise UsageError(
@@ -289,18 +289,17 @@ class SampledFeed(SeekingFeed):
                 "too random or too alike to show whether all ranks have the same dataset; give "
                 "data='shared' if they have, or data='own' if each rank has its own"
             )
-        self._warn_of_losses()
+        dataset = self.loader.dataset
+        if hasattr(type(dataset), "load_state_dict") and id(dataset) not in map(id, tracked):
+            self._job.resume_only_if_asked(
+                f"No checkpoint holds the state_dict() of the dataset {type(dataset).__name__}. "
+                "Pass it to run.track(), as hpcai.per_rank(dataset) if the ranks' states differ"
+            )
+        self._warn_of_arguments()
 
     @advisory()
-    def _warn_of_losses(self) -> None:
-        """Warn of a data set with a state, and of arguments that are not obeyed."""
-        dataset = self.loader.dataset
-        if hasattr(dataset, "state_dict") or any(map(generators.type_of, _attributes(dataset))):
-            self._warn(
-                f"The dataset {type(dataset).__name__} has a state or a random generator of its "
-                "own, which run.batches() does not save. After a resume it may return other "
-                "samples. In __getitem__, draw from the global generators, as torch.rand() does."
-            )
+    def _warn_of_arguments(self) -> None:
+        """Warn of arguments that are not obeyed."""
         if self._joined > 1:
             self._warn(
                 f"The loader's batch has fewer samples than there are ranks, so {self._joined:,} "
@@ -522,11 +521,6 @@ def _is_map_style(loader: Any) -> bool:
     )
 
 
-def _attributes(value: Any) -> Iterable[Any]:
-    """Return an object's stored attributes, without running any of its properties."""
-    return getattr(value, "__dict__", {}).values()
-
-
 def _differs(comm: Communicator, value: Any) -> bool:
     """Return whether any rank's value differs from rank 0's. Collective.
 
@@ -554,7 +548,7 @@ def _first_items(value: Any, depth: int = 5) -> Any:
         elif arrays.is_subclass(type(value), "pandas", "DataFrame"):
             members = [value.head(1).to_numpy()]
         elif hasattr(type(value), "__getitem__"):  # a data set, whose plain settings may differ
-            members = [member for member in _attributes(value) if not isinstance(member, _ITEMS)]
+            members = [x for x in attributes_of(value).values() if not isinstance(x, _ITEMS)]
         else:
             return None
         # `depth` ends cycles among the attributes.
@@ -571,7 +565,8 @@ def _parts_of(value: Any) -> list[Any]:
         if not isinstance(part, (type, ModuleType)):
             # The first members of a long list of samples stand for the rest.
             members = itertools.islice(stored_members(part) or (), MAX_MEMBERS)
-            new = {id(x): x for x in (*members, *_attributes(part)) if id(x) not in found}
+            attributes = attributes_of(part).values()
+            new = {id(x): x for x in (*members, *attributes) if id(x) not in found}
             found |= new
             pending += new.values()
     return list(found.values())

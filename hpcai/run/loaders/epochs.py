@@ -1,19 +1,17 @@
 """`Epochs`: the batches of `Run.batches` and `Run.evaluate`.
 
 A *feed* (feeds.py) yields a loader's batches from a position that checkpoints hold. A loop's *plan*
-is its global batch, steps of an epoch, ranks, samples and order; a resume compares plans to warn of
+is its global batch, steps of an epoch, ranks and samples; a resume compares plans to notice
 changed training. A *flat* loop is one outside of `Run.epochs`.
 """
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
 
-from hpcai.checkpoint.shards import checksum
 from hpcai.common.log import advisory
 from hpcai.common.text import counted, short_repr
 from hpcai.errors import CheckpointError, UsageError
@@ -21,25 +19,15 @@ from hpcai.run.exchange import STOP
 from hpcai.run.job import Job
 from hpcai.run.loaders.data_loaders import feed_of
 from hpcai.run.loaders.feeds import BatchFeed
-from hpcai.run.loaders.loader_parts import epoch_of, epoch_takers
+from hpcai.run.loaders.loader_parts import attributes_of, epoch_of, epoch_takers
 from hpcai.run.loaders.replayed_feeds import ReplayFeed
 from hpcai.run.loaders.wrapped_loaders import WrapperFeed, WrapperHistory
-from hpcai.run.loops.epoch_loop import EpochLoop, label
+from hpcai.run.loops.epoch_loop import EpochLoop
 from hpcai.run.loops.loop_record import LoopRecord
+from hpcai.run.queue import continuation
 from hpcai.run.steps import Steps
-from hpcai.run.tracked import arrays, forgotten, generators
+from hpcai.run.tracked import arrays, generators
 from hpcai.run.tracked.recovering import loader_within
-
-COMPARED_BATCHES = 8
-"""A list's first batches show another shuffle, and hashing all would read the whole data set."""
-
-_OTHER_BATCHES_WARNING = (
-    "The resume has read this epoch's finished batches again to skip them, and got other ones than "
-    "before the checkpoint. If their order has changed, some samples now come twice and others "
-    "never. Let the order follow from run.epoch alone: call set_epoch(run.epoch) or seed the "
-    "loader's generator with it, and give run.batches() the loader itself, not zip() or "
-    "enumerate() of it. If only random transforms differ, no action is needed."
-)
 
 
 class SizedBatches(Iterator[Any]):
@@ -104,7 +92,6 @@ class Epochs:
         state = {
             "wrappers": self.replays.state(),
             "digests": self._feed.digests() if self._feed else [],
-            "first_batches": self.replays.first_batches,
             "looks_ahead": self.replays.looks_ahead,
             "longest_pass": self.replays.longest_pass,
         }
@@ -115,9 +102,6 @@ class Epochs:
         """Continue from a result of `state_of_rank`. `read(name)` returns one of its members."""
         self.replays.resume(read("wrappers"), has_same_ranks)
         self.replays.saved_digests = read("digests")
-        self.replays.first_batches = read("first_batches")
-        # A copy, since `first_batches` grows with this start's epochs.
-        self.replays.saved_first_batches = dict(self.replays.first_batches)
         self.replays.looks_ahead = bool(read("looks_ahead"))
         self.replays.longest_pass = read("longest_pass") or 0
 
@@ -141,7 +125,7 @@ class Epochs:
         loader: Any,
         data: str | None,
         is_new: bool,
-        is_tracked: bool,
+        tracked: list[Any],
     ) -> int | None:
         """Give a loop its feed, at its position. Return the step that it ends at. Collective.
 
@@ -149,14 +133,14 @@ class Epochs:
             outer: the innermost `Run.epochs` around the loop, if any.
             data: as for `Run.batches`.
             is_new: whether the checkpoint has no record of the loop, so its epochs count from here.
-            is_tracked: whether the loader is part of the tracked state.
+            tracked: all objects within the tracked state.
         """
         # Read first, since making a feed calls `set_epoch`.
         epochs_before = _given_epochs(loader)
         # Consecutive flat loops over one loader share a feed, and so its position and its workers.
         goes_on = outer is None and self._feed and self._feed.loader is loader
         if outer is not None:
-            self._choose_feed_in_epoch(loop, outer, loader, data, is_tracked)
+            self._choose_feed_in_epoch(loop, outer, loader, data, tracked)
         elif goes_on:
             # This loop's record takes over the position, so a resume moves the feed only once.
             self._loop.data = None
@@ -165,7 +149,7 @@ class Epochs:
             start = (loop.first_step, self._feed.state()["epoch"] if self._feed else 0)
             self.close()
             self._feed = feed_of(loader, self._job, data, start, self.replays, loop.data)
-            self._feed.check_resumable(is_tracked)
+            self._feed.check_resumable(tracked)
         feed: BatchFeed = self._feed
         self._loop = loop
         self._outer = outer
@@ -195,13 +179,20 @@ class Epochs:
         # The feed stands at the next epoch, but after a loop `run.epoch` is that of its last batch.
         if loop.end is not None and not feed.index:
             self._epoch = max(0, self._epoch - 1)
-        # A finished loop trains no more, so another plan changes nothing.
+        # A finished loop trains no more, so other batches change nothing.
         if loop.end is None:
+            if feed.loss:
+                self._require_asked(f"This resume may repeat and skip samples: {feed.loss}.")
             # A new loop that continues the same loader has the checkpoint's data.
-            self._compare_plans(loop, is_new and not goes_on)
-        if feed.replay_differs:
-            self._job.events.warn_once(_OTHER_BATCHES_WARNING)
+            self._compare_plans(loop, is_new and not goes_on, tracked)
         return None if loop.total is None else loop.first_step + loop.total
+
+    def _require_asked(self, harm: str) -> None:
+        """Refuse a resume that is not whole, unless the user has asked for it. Collective."""
+        is_unasked = self._job.settings.resume == continuation.IN_REQUEUE
+        if is_unasked and not continuation.is_asked_by_variable():
+            raise CheckpointError(f"{harm} To resume anyway, start with HPCAI_RESUME=auto")
+        self._job.events.warn_once(harm)
 
     @advisory()
     def _warn_of_replaced(self, given: Mapping[str, int], epoch: int) -> None:
@@ -220,7 +211,7 @@ class Epochs:
                 )
 
     def _choose_feed_in_epoch(
-        self, loop: LoopRecord, outer: EpochLoop, loader: Any, data: str | None, is_tracked: bool
+        self, loop: LoopRecord, outer: EpochLoop, loader: Any, data: str | None, tracked: list[Any]
     ) -> None:
         """Begin the loader anew, whichever loader came before: a resume does not see that one."""
         before = outer.feeds.get(str(loop.number))
@@ -244,16 +235,15 @@ class Epochs:
             occasion = generators.mixed(first_step, loop.number) if loop.number else first_step
             start = (occasion, 0)
             feed = feed_of(loader, self._job, data, start, self.replays, loop.data or before)
-            feed.check_resumable(is_tracked)
+            feed.check_resumable(tracked)
         self._feed = self._feeds_of_epoch[loop.number] = feed
         # A loop that the checkpoint has gets its position in `begin`.
         if loop.data is None:
             # If the last epoch's loop stopped early, the rest of that order is dropped.
             self._feed.begin_epoch(before["epoch"] + bool(before["position"]) if before else 0)
 
-    @advisory()
-    def _compare_plans(self, loop: LoopRecord, is_new: bool) -> None:
-        """Note a loop's plan, and warn if the checkpoint has another.
+    def _compare_plans(self, loop: LoopRecord, is_new: bool, tracked: list[Any]) -> None:
+        """Note a loop's plan, and warn or refuse if the checkpoint has another. Collective.
 
         is_new: whether the loop may have other data than the checkpoint's.
         """
@@ -261,22 +251,13 @@ class Epochs:
         samples = feed.state().get("samples", 0)
         # Flat loops share one key, since a checkpoint lies in the latest of them.
         key = "" if self._outer is None else loop.place
-        order = _order_of(feed.loader)
-        self.plans[key] = [feed.batch, feed.steps, feed.size, samples, order]
+        self.plans[key] = [feed.batch, feed.steps, feed.size, samples]
         saved = self._saved_plans.pop(key, None)
         # A new flat loop is another phase, with a plan of its own. Within `Run.epochs` each epoch's
         # loop is new, but continues the same training.
         if saved is None or (is_new and self._outer is None):
             return
-        batch, steps, ranks, saved_samples, saved_order = saved
-        # Between two epochs a new order is harmless, and other ranks are bound to have other lists.
-        if feed.index and ranks == feed.size and order != saved_order:
-            feed.replay_differs = False  # this warning is the more exact one
-            self._job.events.warn_once(
-                "The list of batches has changed since the checkpoint, so in this epoch some may "
-                "come twice or not at all. If you shuffle the list, make that repeatable: pass "
-                "random.Random(epoch).sample(batches, len(batches)) to run.batches()."
-            )
+        batch, steps, ranks, saved_samples = saved[:4]
         # Within one run a data set may grow. After resume=PATH, another size suggests fine-tuning.
         if is_new and samples != saved_samples and self._job.source.origin:
             self._job.events.warn_once(
@@ -299,11 +280,16 @@ class Epochs:
             advice = f"resume on {counted(ranks, 'rank')}"
         else:
             advice = "resume with the same data"
-        self._job.events.warn_once(
+        change = (
             f"The checkpoint had {_describe(batch, steps)}, but this start has "
             f"{_describe(feed.batch, feed.steps)}. That changes the training, and shifts a "
             f"learning rate schedule that counts steps. To train as before, {advice}."
         )
+        # PyTorch's schedulers count their calls in `last_epoch`, also if each step makes one.
+        calls = [attributes_of(one).get("last_epoch", 0) for one in tracked]
+        if ranks != feed.size and max(calls, default=0) > feed.state()["epoch"] + 1:
+            self._require_asked(change)
+        self._job.events.warn_once(change)
 
     def leave_outer_loop(self) -> None:
         """After `Run.epochs`, leave its loader as a resume that passes it finds it. Collective."""
@@ -443,21 +429,6 @@ def _given_epochs(loader: Any) -> dict[str, int]:
     parts = {type(part).__name__: part for part in epoch_takers(loader)}
     parts.pop("DistributedSampler", None)
     return {name: epoch_of(part) or 0 for name, part in parts.items()}
-
-
-@advisory(str)
-def _order_of(loader: Any) -> str:
-    """Return a digest of the first batches of a list; "" for another loader.
-
-    A resume skips a list's batches by index, which is wrong if the program has shuffled it anew.
-    """
-    if not isinstance(loader, (list, np.ndarray)):
-        return ""
-    # A subclass's own `__iter__` is bypassed, since it may read data or draw random numbers.
-    stored = np.asarray(loader) if isinstance(loader, np.ndarray) else list.__iter__(loader)
-    batches = [*itertools.islice(stored, COMPARED_BATCHES)]
-    labels = [label(batch, batches[0], forgotten.stored_members) for batch in batches]
-    return checksum(ascii(labels).encode())
 
 
 def _describe(batch: int, steps: int) -> str:

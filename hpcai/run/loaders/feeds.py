@@ -27,15 +27,18 @@ class BatchFeed(ABC):
         batch, steps: the samples of a global batch, and the batches of an epoch; 0 if unknown.
         size: the number of ranks that share a batch.
         is_per_rank: whether the loader's batch is that of one rank, and not the global batch.
-        replay_differs: whether a resume has read other batches than the checkpoint's start had.
+        loss: why the resume would repeat or skip samples, with the cure; None if it is whole.
     """
 
     index = batch = steps = 0
-    is_per_rank = replay_differs = False
+    is_per_rank = False
+    loss: str | None = None
 
     def __init__(self, loader: Any, job: Job):
         self.loader = loader
         self.size = job.comm.size
+        self._job = job
+        self._comm = job.comm
         self._warn = job.events.warn_once
 
     @abstractmethod
@@ -83,7 +86,7 @@ class BatchFeed(ABC):
         self.index = 0
         self.from_state(self.state() | {"epoch": epoch, "position": 0})
 
-    def digests(self) -> list[str]:
+    def digests(self) -> list[Any]:
         """Return what shows whether a resume reads the same batches, if it reads any again."""
         return []
 
@@ -94,11 +97,11 @@ class BatchFeed(ABC):
         """
         return ((batch, True) for batch in self.loader)
 
-    def check_resumable(self, is_tracked: bool) -> None:
+    def check_resumable(self, tracked: list[Any]) -> None:
         """Warn of what training on this feed loses, or raise UsageError if a resume would be wrong.
 
         It is apart from the constructor, since an evaluation has no position to lose.
-        `is_tracked`: whether the program tracks the loader, which then restores its own position.
+        `tracked` has all objects within the tracked state.
         """
         return
 

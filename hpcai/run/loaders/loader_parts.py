@@ -1,9 +1,9 @@
 """The parts of a loader that decide an epoch's batches, and their history from pass to pass.
 
-A *wrapper* is an iterable that holds DataLoaders, and a *pass* is one iteration over it. Its
-*parts* are the datasets and samplers that have `set_epoch`, PyTorch's generators, and the wrapper's
-integer attributes, such as Fabric's count of its passes. What the program gives to a part stays as
-it is. Only what a resume has started again is moved to where the checkpoint had it.
+A *wrapper* is an iterable that holds DataLoaders, and a *pass* is one iteration over a loader. Its
+*parts* are the datasets and samplers that have `set_epoch`, random generators, and the integer
+attributes of iterables, such as Fabric's count of its passes. What the program gives to a part
+stays as it is. Only what a resume has started again is moved to where the checkpoint had it.
 
 Parts are restored by their state, and not seeded by the run. Seeds would replace the program's own,
 and separate two loaders that it has seeded alike. To *tell* a part is to call its `set_epoch`.
@@ -13,9 +13,11 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import json
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from numbers import Integral
+from operator import methodcaller
 from typing import Any, cast
 
 from hpcai.run.tracked import arrays, generators
@@ -27,12 +29,6 @@ MAX_WRAPPED = 64
 """A longer list holds samples, not loaders."""
 
 EPOCH_ATTRIBUTES = ("epoch", "_epoch")
-
-COUNTS_AGAIN_WARNING = (
-    "The wrapper of the DataLoader gives set_epoch() a number that an earlier epoch had, so the "
-    "order of that epoch may come again. If the wrapper counts its own loops, let it call "
-    "set_epoch(run.epoch) instead. If you meant that number, no action is needed."
-)
 
 
 def is_data_loader(loader: Any) -> bool:
@@ -96,11 +92,10 @@ def samplers_of(loader: Any) -> list[Any]:
     return [batch_sampler, sampler]
 
 
-def generators_of(loader: Any) -> list[Any]:
-    """Return PyTorch's generators among the attributes of a loader and of its samplers."""
-    holders = (loader, *samplers_of(loader))
+def generators_of(holders: Iterable[Any]) -> list[Any]:
+    """Return the random generators among the attributes of these objects."""
     values = (value for holder in holders for value in attributes_of(holder).values())
-    return [value for value in values if arrays.is_subclass(type(value), "torch", "Generator")]
+    return [*filter(generators.type_of, values)]
 
 
 def epoch_of(target: Any) -> int | None:
@@ -153,7 +148,7 @@ class LoaderPart:
         stride: by how much `number` has grown in each pass; 0 if unevenly, None if unknown.
         calls: how many numbers the wrapper gave in a pass whose counters the checkpoint lacks; 0
             after any other pass. See pass_rules.py.
-        is_counted: whether such a counter has made the numbers.
+        is_counted: whether a count that a restart resets is known to have made the numbers.
     """
 
     kind: str
@@ -250,19 +245,30 @@ class LoaderPart:
 
 
 class GeneratorPart(LoaderPart):
-    """A `torch.Generator` of a wrapper, a DataLoader or a sampler."""
+    """A random generator of a loader, a sampler or a dataset."""
 
     def read(self) -> bytes:
-        """Return the generator's state as bytes, which `==` can compare, unlike a tensor."""
-        return self.target().get_state().numpy().tobytes()
+        """Return the generator's state as bytes, which `==` can compare, unlike arrays."""
+        known: Any = generators.type_of(self.target())
+        state = known.get_state(self.target())
+        if known.module == "torch":
+            return state.numpy().tobytes()
+        return json.dumps(state, default=methodcaller("tolist")).encode()
 
     def write(self, value: bytes) -> None:
         """Set the generator's state. `new_tensor` avoids an import of PyTorch."""
-        self.target().set_state(self.target().get_state().new_tensor([*value]))
+        known: Any = generators.type_of(self.target())
+        if known.module == "torch":
+            state = self.target().get_state().new_tensor([*value])
+        else:
+            state = json.loads(value)
+        if known.module == "random":  # it refuses a list
+            state[1] = tuple(state[1])
+        known.set_state(self.target(), state)
 
 
 class CounterPart(LoaderPart):
-    """An integer or an `itertools.count` that is a wrapper's attribute, or an item of its dict.
+    """An integer or an `itertools.count` that is an iterable's attribute, or an item of its dict.
 
     Wrappers such as Fabric's pass a count of their passes to `set_epoch`, and a restart would begin
     that count at 0 again. Which integer it is cannot be known, so all are parts.

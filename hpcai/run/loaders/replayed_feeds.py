@@ -4,6 +4,9 @@ That is a *replay*. A batch is fetched after the step before it, as in a plain l
 it known whether that step was the epoch's last. A program that asks `run.ends_epoch` needs to know
 earlier, and for it the feed *looks ahead*: it fetches the next batch, and keeps the present one.
 
+A replay is compared with the checkpoint, since another order would repeat and skip samples.
+wrapped_loaders.py restores what that order depends on.
+
 Fetching early is not the default, since a generator may reuse its buffer or depend on the model.
 """
 
@@ -11,45 +14,32 @@ from __future__ import annotations
 
 import contextlib
 import sys
+from abc import abstractmethod
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 from hpcai.comm import votes
-from hpcai.common.log import advisory
+from hpcai.common.text import counted
 from hpcai.errors import UsageError
 from hpcai.run.job import Job
 from hpcai.run.loaders import batch_contents
 from hpcai.run.loaders.feeds import BatchFeed
-from hpcai.run.loaders.loader_parts import (
-    epoch_takers,
-    is_data_loader,
-    loaders_within,
-    set_epoch,
-    start_workers,
-)
-from hpcai.run.tracked import generators
+from hpcai.run.loaders.loader_parts import is_data_loader
+from hpcai.run.loaders.sample_indices import SampleIndices
 
 # Not None, which a loader may yield as a batch.
 END = object()  # the iterator has no more batches
 _UNREAD = object()  # the next batch has not been fetched
-
-MAX_FEEDS = 16
-"""The latest loops whose epochs are remembered. A program may have a loop for each of its files."""
-
-COMPARED_EPOCHS = 8
-"""A loader that starts again repeats its first epochs, so later ones need no digest."""
 
 _UNEVEN_ERROR = (
     "batches expected as many batches on all ranks, got only {:,} on one; give the loaders the "
     "same length, or give data='own' to end each epoch there and skip the other ranks' rest"
 )
 
-_EPOCH_AGAIN_WARNING = (
-    "After the resume, an epoch has begun with the same batch as an earlier epoch. The "
-    "loader may have started again, so that earlier orders repeat. Let the order follow from "
-    "run.epoch alone: call set_epoch(run.epoch) or seed the loader's generator with it, and give "
-    "run.batches() the loader itself, not zip() or enumerate() of it. If you meant that order, no "
-    "action is needed."
+_OTHER_BATCHES = (
+    "the loader gave other batches when this epoch was read again. Let their order follow from "
+    "run.epoch alone, as with set_epoch(run.epoch) or random.Random(run.epoch).sample(batches, "
+    "len(batches)), and give run.batches() the loader itself, not zip() or enumerate() of it"
 )
 
 
@@ -60,37 +50,10 @@ class Replays:
         looks_ahead: whether one of several ranks has asked for `ends_epoch`. The answer needs a
             vote, and the other ranks may not ask. So from then on all vote before each step.
         saved_digests: the checkpoint's result of `ReplayFeed.digests`.
-        first_batches: by feed, the digests with which its first epochs began.
-        saved_first_batches: the checkpoint's, of the feeds that have begun no epoch since.
     """
 
-    def __init__(self) -> None:
-        self.looks_ahead = False
-        self.saved_digests: Sequence[str] = ()
-        self.first_batches: dict[str, list[str]] = {}
-        self.saved_first_batches: dict[str, list[str]] = {}
-        self._restarted_feed = ""
-        self._has_begun = False
-
-    def seems_restarted(self, feed: str, digest: str) -> bool:
-        """Note a new epoch's first batch. Return whether the resume has brought back an old one.
-
-        No replay shows that, if the checkpoint lies between two epochs. A loader that does not
-        shuffle always begins alike, so the answer waits until one of its epochs has differed.
-        """
-        saved = self.saved_first_batches.pop(feed, None)
-        # A loop that is the first after the resume may have the loader of a finished one.
-        finished = self.first_batches.values() if saved is None and not self._has_begun else ()
-        # That loader has started again if this is its first epoch's batch, and later ones differed.
-        is_shared = any(one[0] == digest != one[-1] for one in finished)
-        self._has_begun = True
-        # A digest that came several times is that of a loader which repeats itself anyway.
-        if saved and saved.count(digest) == 1:
-            self._restarted_feed = feed
-        # Popped and added again, so that the limit drops the feeds that were used longest ago.
-        digests = [*self.first_batches.pop(feed, ()), digest][:COMPARED_EPOCHS]
-        self.first_batches = dict([*self.first_batches.items(), (feed, digests)][-MAX_FEEDS:])
-        return is_shared or (feed == self._restarted_feed and len(set(digests)) > 1)
+    looks_ahead = False
+    saved_digests: Sequence[Any] = ()
 
 
 class ReplayFeed(BatchFeed):
@@ -103,35 +66,21 @@ class ReplayFeed(BatchFeed):
     is_per_rank = True
 
     def __init__(
-        self, loader: Any, job: Job, start: tuple[int, int], replays: Replays, reason: str
+        self, loader: Any, job: Job, start: tuple[int, int], replays: Replays, reason: str = ""
     ):
         super().__init__(loader, job)
-        self._comm = job.comm
         self._first_step, self._epoch = start
         self._key = str(self._first_step)  # a resume gives the same, and each loop another
         self._replays = replays
         self._reason = reason
-        self._is_saved = job.folder is not None
-        self._data_loaders = list(filter(is_data_loader, loaders_within(loader)))
         self._length = 0
         with contextlib.suppress(Exception):  # an iterable needs no length
             self._length = len(loader)
         # The shortest loader ends the epoch, since a step needs all ranks.
         self.steps = job.comm.allreduce(self._length, "min")
-        self._seed = 0
-        self._shuffling = []  # the samplers' own generators
         if is_data_loader(loader):
             # `batch_size` is None if a batch sampler or the data set makes the batches.
             self.batch = self.size * (loader.batch_size or 0)
-        for inner in self._data_loaders:
-            # The initial seed is the same after a restart; the generator's state is not.
-            self._seed = generators.global_ones()["torch"].initial_seed()
-            own: Any = getattr(inner.sampler, "generator", None)
-            if hasattr(own, "initial_seed") and not reason:
-                self._shuffling.append(own)
-        # What the order depends on. The seed is rank 0's, since `state` must be equal on all ranks.
-        self._setup = [self.size, job.comm.broadcast_object(str(self._seed))]
-        self._first_digest = ""
         self._iterator: Iterator[Any] | None = None
         self._present: Any = None
         self._next: Any = _UNREAD
@@ -139,13 +88,13 @@ class ReplayFeed(BatchFeed):
         self._is_last: bool | None = None  # by the ranks' vote before this step
         self._was_asked = self._is_replay = False
 
-    def check_resumable(self, is_tracked: bool) -> None:
+    def check_resumable(self, tracked: list[Any]) -> None:
         """Refuse a tracked or uneven loader, and say why the ranks do not divide this one."""
         name = type(self.loader).__name__
         is_list = isinstance(self.loader, Sequence)
         # The tracked state would restore a position, and the replay would then skip batches again.
         # A list has no position.
-        if is_tracked and not is_list:
+        if id(self.loader) in map(id, tracked) and not is_list:
             raise UsageError(
                 f"batches expected a {name} that is not tracked, since it keeps the position "
                 "itself; leave it out of track, or take its batches within run.steps"
@@ -164,10 +113,10 @@ class ReplayFeed(BatchFeed):
 
     def state(self) -> dict[str, Any]:
         """Return the epoch, and the number of its batches that each of the ranks has taken."""
-        return {"epoch": self._epoch, "position": self.index, "setup": self._setup}
+        return {"epoch": self._epoch, "position": self.index, "setup": [self.size]}
 
-    def digests(self) -> list[str]:
-        """Return the position, and digests of the epoch's first batch and of the latest.
+    def digests(self) -> list[Any]:
+        """Return the position, digests of the epoch's first batch and of the latest, and details.
 
         The latest is the one for the next step, so the program cannot have changed it.
         """
@@ -175,32 +124,42 @@ class ReplayFeed(BatchFeed):
             # Between two epochs a resume reads nothing again.
             return []
         place = f"{self._key} {self._epoch} {self.index}"
-        return [place, self._first_digest, batch_contents.digest_of(self._next)]
+        fields = zip(self._first_fields, batch_contents.fields_of(self._next), strict=False)
+        # A field that is equal in all batches, as a grid is, would fit any order.
+        varying = [first + latest for first, latest in fields if first != latest]
+        latest = batch_contents.digest_of(self._next)
+        return [place, self._first_digest, latest, varying, self._indices.digests]
 
     def from_state(self, state: dict[str, Any]) -> None:
-        """Skip the batches that were taken, while the generators are as the program seeded them."""
-        position = state["position"]
-        # A state without a setup gets no warning.
-        has_setup = self._has_setup(state.get("setup", self._setup))
-        # Between two epochs a new order repeats or misses nothing.
-        if position and not has_setup:
-            self._warn(
-                "PyTorch's seed or the number of ranks has changed since the checkpoint, and each "
-                "rank loads its own batches. The rest of this epoch may repeat or miss samples. "
-                "To avoid that, resume with the same torch.manual_seed() and as many ranks as "
-                "before."
+        """Skip the batches that were taken, and note if they were other ones."""
+        self._move_to(state["epoch"], state["position"])
+        # Between two epochs a new order repeats or skips nothing.
+        if not state["position"]:
+            return
+        ranks = state.get("setup", [self.size])[0]
+        if ranks != self.size:
+            self.loss = (
+                f"each rank loads its own batches, and this epoch began on {counted(ranks, 'rank')}"
+                f", not on {self.size:,}. Resume on as many ranks as before"
             )
-        self._move_to(state["epoch"], position)
-        # With another setup the batches are bound to differ, which the warning above has said.
-        if position and has_setup:
-            saved = [*self._replays.saved_digests]
-            # The checkpoint has the digests of its latest loop only, and this may be an earlier
-            # one.
-            is_comparable = saved[:1] == [f"{self._key} {state['epoch']} {position}"]
-            differs = is_comparable and saved != self.digests()
-            self.replay_differs = votes.any_true(self._comm, differs)
-        if self.replay_differs:  # its warning stands for the later epochs too
-            self._replays.saved_first_batches.pop(self._key, None)
+        elif self._epoch != state["epoch"] or not self._has_same_samples():
+            self.loss = _OTHER_BATCHES
+        self.loss = votes.first(self._comm, self.loss)
+
+    def _has_same_samples(self) -> bool:
+        """Return whether a replay agrees with the checkpoint, but for random transforms."""
+        saved = self._replays.saved_digests
+        place, first, latest, fields, indices = self.digests()
+        # The checkpoint has the digests of its latest loop only, and this may be an earlier one.
+        if place not in saved or [first, latest] == saved[1:3]:
+            return True
+        saved_fields, saved_indices = saved[3:] or ([], [])
+        if indices != saved_indices:
+            return False
+        if indices and all(indices):
+            return True
+        # A stream has no indices, but transforms leave some field alone, such as the labels.
+        return any(field in saved_fields for field in fields)
 
     def take(self) -> tuple[Any, bool | None]:
         """Return the batch that `end_step` has fetched, or else begin an epoch. Collective."""
@@ -228,7 +187,7 @@ class ReplayFeed(BatchFeed):
         # Dropped first, so that the feed does not keep a batch in memory while it loads the next.
         self._present = None
         if self._next is _UNREAD:
-            self._next = next(self._iterator, END)  # type: ignore[arg-type]
+            self._fetch()
         elif self._held_back:
             # The step is over, so reused buffers get the next batch's values back.
             batch_contents.exchange(self._held_back)
@@ -248,25 +207,18 @@ class ReplayFeed(BatchFeed):
 
     def _begin_pass(self) -> None:
         """Start the epoch's iterator, and fetch the first batch. Collective."""
-        self._next, self._iterator = self._start_epoch()
+        self._indices = SampleIndices()
+        with self._indices:
+            self._next, self._iterator = self._start_epoch()
         # All ranks raise, or those with a batch would wait in their step.
         if votes.any_true(self._comm, self._next is END):
             raise self._no_batch_error()
-        # The digests only serve a resume.
-        if self._is_saved:
-            digest = self._first_digest = batch_contents.digest_of(self._next)
-            # A replay's first batch was noted before the checkpoint, and rightly comes again.
-            may_restart = not (self._is_replay or self._follows_epoch())
-            if may_restart and self._replays.seems_restarted(self._key, digest):
-                self._warn(_EPOCH_AGAIN_WARNING)
+        self._first_digest = batch_contents.digest_of(self._next)
+        self._first_fields = batch_contents.fields_of(self._next)
 
-    def _follows_epoch(self) -> bool:
-        """Return whether the run or the program gives this pass its order, and not the loader.
-
-        Such an order cannot start again by a restart, so an equal first batch needs no warning.
-        """
-        is_told = self._data_loaders or epoch_takers(self.loader)
-        return bool(is_told) or isinstance(self.loader, Sequence)
+    def _fetch(self) -> None:
+        with self._indices:
+            self._next = next(self._iterator, END)  # type: ignore[arg-type]
 
     def _look_ahead(self) -> bool:
         """Return whether this rank has no further batch. The present one keeps its values."""
@@ -275,7 +227,7 @@ class ReplayFeed(BatchFeed):
             is_safe = _overwrites_no_batch(self.loader)
             contents = [] if is_safe else batch_contents.contents_of(self._present)
             digest = "" if is_safe else batch_contents.digest_of(self._present)
-            self._next = next(self._iterator, END)
+            self._fetch()
             self._held_back = batch_contents.exchange(contents)
             # An object of an unknown class was not copied, and so cannot be put back.
             if digest and digest != batch_contents.digest_of(self._present):
@@ -308,18 +260,10 @@ class ReplayFeed(BatchFeed):
             )
         return ended > 0
 
-    def _has_setup(self, setup: list[Any]) -> bool:
-        """Return whether the ranks and the seed are the checkpoint's. WrapperFeed compares less."""
-        return setup == self._setup
-
     def _move_to(self, epoch: int, position: int) -> None:
-        """Go to an epoch, and read and drop its first `position` batches. Collective."""
-        # In the feed's first epoch, the first start began its workers within the pass too.
-        if epoch > self._epoch:
-            start_workers(self._data_loaders, epoch)
-        self._epoch = epoch
-        # At position 0 `take` begins the pass. A feed that an earlier loop has left open reads on.
-        if position and self._iterator is None:
+        """Read and drop the first `position` batches of the present epoch. Collective."""
+        # A feed that an earlier loop has left open reads on.
+        if self._iterator is None:
             self._is_replay = True
             self._begin_pass()
             self._is_replay = False
@@ -329,24 +273,9 @@ class ReplayFeed(BatchFeed):
             self._next = _UNREAD
             self.end_step()
 
+    @abstractmethod
     def _start_epoch(self) -> tuple[Any, Iterator[Any]]:
-        """Return the first batch, and an iterator of the others. A shuffle follows the epoch."""
-        set_epoch(self.loader, self._epoch)
-        with self._seeding():
-            batches = iter(self.loader)
-            # Still under the seed, since a sampler draws its shuffle only at the first batch.
-            return next(batches, END), batches
-
-    def _seeding(self) -> contextlib.AbstractContextManager[Any]:
-        """Return the context in which DataLoaders draw this epoch's order.
-
-        The seed follows from the epoch alone, so a replay draws the same order whatever the steps
-        have drawn. Other iterables see the program's generators, as in a plain loop.
-        """
-        if not self._data_loaders:
-            return contextlib.nullcontext()
-        seeds = [self._seed, *(generator.initial_seed() for generator in self._shuffling)]
-        return generators.seeded(*seeds, self._first_step, self._epoch, others=self._shuffling)
+        """Return the first batch, and an iterator of the others."""
 
 
 def _overwrites_no_batch(loader: Any) -> bool:
@@ -359,54 +288,3 @@ def _overwrites_no_batch(loader: Any) -> bool:
     # Workers read ahead in a plain loop too, and PyTorch's own collation stacks into new tensors.
     is_stacked = loader.collate_fn is sys.modules["torch.utils.data"].default_collate
     return loader.num_workers > 0 or is_stacked
-
-
-class PreparedFeed(ReplayFeed):
-    """A loader that accelerate has divided. It reads ahead itself, and its steps see its flags.
-
-    The feed must not look ahead too: `end_of_dataloader` would be set one step early, and
-    accelerate's gradient accumulation reads that flag.
-    """
-
-    def __init__(self, loader: Any, job: Job, start: tuple[int, int], replays: Replays):
-        super().__init__(loader, job, start, replays, "")
-        # accelerate keeps this generator equal on all ranks, and shuffles with it.
-        shuffling = getattr(loader, "synchronized_generator", None)
-        self._shuffling = [] if shuffling is None else [shuffling]
-        # Without a batch sampler the data set makes the batches, whose size is unknown.
-        if loader.batch_sampler is not None:
-            with contextlib.suppress(AttributeError, TypeError):  # a sampler without a batch_size
-                self.batch = loader.total_batch_size
-
-    def from_state(self, state: dict[str, Any]) -> None:
-        """Skip the batches that were taken, and warn if they end within an accumulation."""
-        super().from_state(state)
-        self._warn_within_accumulation()
-
-    @advisory()
-    def _warn_within_accumulation(self) -> None:
-        """Warn of a resume within an accumulation: no checkpoint has `accelerator.step`."""
-        if self.index % self.loader.gradient_state.num_steps:
-            self._warn(
-                "The run resumes in the middle of a gradient accumulation, but "
-                "accelerator.accumulate() counts from 0 again, so the optimizer would step at "
-                "other batches. Before that call, write `accelerator.step = run.batch_index`."
-            )
-
-    def end_step(self) -> bool:
-        """Also tell accelerate if another rank's last batch has ended its loop."""
-        is_last = super().end_step()
-        # A loader that has reached its own end is no longer active, and must not end twice. This
-        # rank's iterator may instead have been dropped before that end.
-        if is_last and self.loader.gradient_state.active_dataloader is self.loader:
-            self.loader.end()
-        return is_last
-
-    def _look_ahead(self) -> bool:
-        """Read accelerate's flag, which its own read-ahead has set, and fetch nothing."""
-        return self.loader.end_of_dataloader
-
-    def _start_epoch(self) -> tuple[Any, Iterator[Any]]:
-        """Tell the loader itself too, or it would give its sampler its own count, from 0."""
-        self.loader.set_epoch(self._epoch)
-        return super()._start_epoch()

@@ -1,7 +1,7 @@
-"""Wrappers of DataLoaders, such as Fabric's, in `Run.batches`. loader_parts.py has the terms.
+"""Restores what the order of a replayed loader depends on. loader_parts.py has the terms.
 
-A pass over a wrapper is that of a plain loop: the program's calls and seeds arrive unchanged. The
-checkpoint has what the pass began with, so that a resume can repeat it.
+A pass over a wrapper, such as Fabric's, is that of a plain loop: the program's calls and seeds
+arrive unchanged. The checkpoint has what the pass began with, so that a resume can repeat it.
 
 Seeds of the run's would be simpler, but would replace the program's own: a curriculum would begin
 again, and two loaders with equal generators would lose their pairs. A *replay* reads the finished
@@ -12,19 +12,22 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import gc
 import itertools
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from numbers import Integral
 from typing import Any
 
-from hpcai.run.loaders import epoch_calls
+from hpcai.comm import votes
+from hpcai.run.job import Job
+from hpcai.run.loaders import batch_contents, epoch_calls
 from hpcai.run.loaders.loader_parts import (
-    COUNTS_AGAIN_WARNING,
     CounterPart,
     EpochPart,
     GeneratorPart,
     LoaderPart,
+    attributes_of,
     count_of,
     epoch_of,
     epoch_takers,
@@ -33,11 +36,18 @@ from hpcai.run.loaders.loader_parts import (
     is_data_loader,
     loaders_within,
     namespaces_of,
+    samplers_of,
+    set_epoch,
     start_workers,
 )
-from hpcai.run.loaders.pass_rules import OUTER_EPOCH, PLAIN, SEEDED, CorrectedPass
-from hpcai.run.loaders.replayed_feeds import END, MAX_FEEDS, ReplayFeed, Replays
-from hpcai.run.tracked import generators
+from hpcai.run.loaders.pass_rules import LOST_SHUFFLE, OUTER_EPOCH, PLAIN, SEEDED, CorrectedPass
+from hpcai.run.loaders.replayed_feeds import END, ReplayFeed, Replays
+from hpcai.run.tracked import arrays, generators
+
+PREPARED_LOADER = ("accelerate.data_loader", "DataLoaderStateMixin")
+
+MAX_FEEDS = 16
+"""The latest loops whose passes are remembered. A program may have a loop for each of its files."""
 
 MAX_PARTS = 1024
 """The latest parts that are known. Some cannot be weakly referenced, and so never seem dead."""
@@ -56,24 +66,31 @@ _REPLACED_WARNING = (
     "the first epoch: to keep one, give it in each epoch. Otherwise no action is needed."
 )
 
-_SET_UP_AGAIN_WARNING = (
-    "The wrapper of the DataLoader gave no batch after the resume, so the run has repeated its "
-    "first pass to set it up. If it keeps that pass's batches, they may now be other ones. To "
-    "resume exactly, set it up in __init__, or shuffle with a seed of its own."
-)
-
-_LOST_COUNT_WARNING = (
-    "The wrapper of the DataLoader has lost its count in the restart: it called set_epoch({0}) in "
-    "an epoch that had {1}. The run finishes this epoch with {1}, and continues the count only if "
-    "it grows evenly. Otherwise earlier numbers come again. To resume exactly at any step, keep "
-    "the count in an attribute of the wrapper."
+_COUNTS_AGAIN_WARNING = (
+    "The wrapper of the DataLoader gives set_epoch() a number that an earlier epoch had, so the "
+    "order of that epoch may come again. If the wrapper counts its own loops, let it call "
+    "set_epoch(run.epoch) instead. If you meant that number, no action is needed."
 )
 
 _BEGINS_AGAIN_WARNING = (
-    "The resume has continued the {0} of the wrapped DataLoader, but your code seems to start it "
-    "again in each epoch. So the first epoch after the resume had another order than without a "
-    "restart. For a new order in each epoch, derive the seed or the count from run.epoch."
+    "The resume has continued the loader's counter {0}, but your code seems to start it again in "
+    "each epoch. So the first epoch after the resume had another count than without a restart. "
+    "Derive the count from run.epoch."
 )
+
+_LOST_COUNT = (
+    "the wrapper of the DataLoader has lost its count: it called set_epoch({0}) in an epoch that "
+    "had {1}, so later epochs would get earlier numbers. Keep the count in an attribute of the "
+    "wrapper"
+)
+
+_KEPT_ITERATOR = (
+    "The loader reads on in the iterator of the epoch before, whose position no checkpoint holds. "
+    "Pass that iterator itself to one loop, as in run.batches(iterator, steps=N)"
+)
+
+_PLAIN_ITERATORS = ("builtins", "itertools", "torch.utils.data.dataloader")
+"""The modules whose iterators cannot be rewound, unlike a file or a prefetcher."""
 
 
 @dataclasses.dataclass
@@ -83,11 +100,14 @@ class PassRecord:
     Attributes:
         has_workers: for each DataLoader, whether its persistent workers ran at the start.
         streams: the states of the global generators at the start, until the pass ends.
+        seed, settings: PyTorch's seed, and a digest of the loader's attributes; see IterableFeed.
     """
 
     parts: list[Any]
     has_workers: list[bool]
     streams: dict[str, Any]
+    seed: str = ""
+    settings: str = ""
 
 
 class WrapperHistory(Replays):
@@ -99,6 +119,7 @@ class WrapperHistory(Replays):
         records, saved: by feed, the latest pass of this start and of the checkpoint.
         open: the feed whose pass has begun and not ended.
         longest_pass: the most steps that a pass has had, in any start.
+        iterators: those that the latest loader with any has held.
     """
 
     stored_rule = rule = PLAIN
@@ -107,7 +128,7 @@ class WrapperHistory(Replays):
     _is_calling = False
 
     def __init__(self) -> None:
-        super().__init__()
+        self.iterators: list[Any] = []
         self.records: dict[str, PassRecord] = {}
         self.saved: dict[str, PassRecord] = {}
         self._parts: dict[tuple[int, str], Any] = {}  # by their object's id, and their kind
@@ -120,6 +141,7 @@ class WrapperHistory(Replays):
             record.parts = [LoaderPart(**part) for part in record.parts]
             if not has_same_ranks:  # another rank's generators would repeat its numbers
                 record.streams = {}
+                record.seed = ""
                 # Only a generator's value is bytes; a stored part has no class that could tell.
                 record.parts = [part for part in record.parts if type(part.start) is not bytes]
             # `watch_saved` finds the classes by these names, before the run sees their objects.
@@ -230,6 +252,7 @@ class WrapperHistory(Replays):
                 part.write(0)
         self._parts = {}
         self.records = {}
+        self.iterators = []
 
 
 class WrapperFeed(ReplayFeed):
@@ -251,18 +274,6 @@ class WrapperFeed(ReplayFeed):
         if self._replays.open is self:
             self._replays.end_pass()
 
-    def _has_setup(self, setup: list[Any]) -> bool:
-        """Stored generator states give the order. Only that of SEEDED follows PyTorch's seed."""
-        return (
-            setup == self._setup if self._replays.stored_rule == SEEDED else setup[0] == self.size
-        )
-
-    def _follows_epoch(self) -> bool:
-        """Return whether the program or the run gives a part its epoch, which no restart resets."""
-        takers = (part for part in self.record.parts if isinstance(part, EpochPart))
-        # A sampler that counts by itself seems untold until its first pass ends.
-        return any(x.is_set or (x.is_untold and x.read() == x.start) for x in takers)
-
     def _move_to(self, epoch: int, position: int) -> None:
         """After a replay, the generators and the counters are as the checkpoint has them.
 
@@ -277,12 +288,25 @@ class WrapperFeed(ReplayFeed):
         self._is_skipping = True
         super()._move_to(epoch, position)
         self._is_skipping = False
+        self._continue_accumulation()
         # Set by `_start_epoch`: whether the checkpoint has this pass, and so values to go back to.
         if self._is_resumed:
             put_back()
             with self._replays.calling():
                 for part in self.record.parts:
-                    part.restore(part.now)
+                    # An integer that a pass has made may be a file descriptor of the last start.
+                    if part.first is not None or not isinstance(part, CounterPart):
+                        part.restore(part.now)
+
+    def _continue_accumulation(self) -> None:
+        """Give accelerate its count of this epoch's batches, by which `accumulate` decides."""
+        for loader in loaders_within(self.loader):
+            if arrays.is_subclass(type(loader), *PREPARED_LOADER):
+                # A prepared loader does not know its Accelerator, and no registry has them.
+                for one in gc.get_objects():
+                    is_accelerator = arrays.is_subclass(type(one), "accelerate", "Accelerator")
+                    if is_accelerator and loader in one._dataloaders:
+                        one.step = self.index
 
     def _start_epoch(self) -> tuple[Any, Iterator[Any]]:
         """Begin a pass with the values that it would have without a restart.
@@ -301,6 +325,9 @@ class WrapperFeed(ReplayFeed):
         history.records = dict([*history.records.items(), (self._key, self.record)][-MAX_FEEDS:])
         # Searched in each pass, since a wrapper may replace its DataLoaders, or hold none just now.
         self._within = loaders_within(self.loader) or [self.loader]
+        if self._is_replay:
+            # A checkpoint within this pass must name the rule by which the pass began.
+            history.rule = history.stored_rule
         self._choose_values()
         self._start_workers()
         with history.calling():
@@ -309,8 +336,6 @@ class WrapperFeed(ReplayFeed):
             if self._is_replay or self._skipped_epochs:
                 self._begin_corrections()
         if self._is_replay:
-            # A checkpoint within this pass must name the rule by which the pass began.
-            history.rule = history.stored_rule
             generators.set_global_states(self.record.streams)
         self.record.streams = generators.global_states()
 
@@ -323,10 +348,19 @@ class WrapperFeed(ReplayFeed):
                 if first is not END:
                     return first, batches
             self._make_up_for_set_up()
-            first_batch = self._first_batch()
-            self._warn(_SET_UP_AGAIN_WARNING)  # only now, since any other error has come again
-            return first_batch
         return self._first_batch()
+
+    def _begin_pass(self) -> None:
+        """Also forbid a requeue if the pass continues an iterator, which a resume starts again."""
+        super()._begin_pass()
+        held = [value for holder in self._holders() for value in attributes_of(holder).values()]
+        if type(self.loader) is itertools.islice:
+            held += gc.get_referents(self.loader)
+        iterators = [*filter(_only_advances, held)]
+        is_kept = self._epoch and {*map(id, iterators)} & {*map(id, self._replays.iterators)}
+        self._replays.iterators = iterators or self._replays.iterators
+        if votes.any_true(self._comm, is_kept):
+            self._job.resume_only_if_asked(_KEPT_ITERATOR)
 
     def _make_up_for_set_up(self) -> None:
         """Make a first pass and drop it. A wrapper may set itself up only while it counts 0.
@@ -334,11 +368,8 @@ class WrapperFeed(ReplayFeed):
         The restored counter has then skipped that, and an attribute is missing or empty. Any other
         error comes again. The set-up may last the whole pass, as when it fills a cache.
         """
+        self._reset_counters()
         with self._replays.calling():
-            for part in self.record.parts:
-                if isinstance(part, CounterPart):
-                    # `first` is None for a counter that the wrapper made within its first pass.
-                    part.restore(part.first or 0)
             # Bounded, since a wrapper may be endless. One more fetch lets it run its last lines.
             for _ in itertools.islice(self.loader, self._replays.longest_pass + 1):
                 pass
@@ -346,14 +377,44 @@ class WrapperFeed(ReplayFeed):
                 part.restore(part.start)
         generators.set_global_states(self.record.streams)
 
+    def _reset_counters(self) -> None:
+        for part in self.record.parts:
+            if isinstance(part, CounterPart):
+                # `first` is None for a counter that the wrapper made within its first pass.
+                part.restore(part.first or 0)
+
     def _first_batch(self) -> tuple[Any, Iterator[Any]]:
-        """Return the first batch and the iterator. Only a SEEDED pass gets the run's seed."""
-        with self._seeding() if self._replays.rule == SEEDED else contextlib.nullcontext():
+        """Return the first batch and the iterator."""
+        with self._seeding() if self._is_seeded() else contextlib.nullcontext():
             batches = iter(self.loader)
+            # Still under the seed, since a sampler draws its shuffle only at the first batch.
             first = next(batches, END)
         if self._corrected:
             self._corrected.has_batch = True
         return first, batches
+
+    def _is_seeded(self) -> bool:
+        """Return whether the run seeds this pass's shuffle."""
+        return self._replays.rule == SEEDED
+
+    def _seeding(self) -> contextlib.AbstractContextManager[Any]:
+        """Return the context in which DataLoaders draw this epoch's order.
+
+        The seed follows from the epoch alone, so a replay draws the same order whatever the steps
+        have drawn.
+        """
+        record = self.record
+        # A program that sets no seed has another in each start.
+        if not (self._is_replay and record.seed):
+            record.seed = str(generators.global_ones()["torch"].initial_seed())
+        own = [one for one in self._shuffling() if hasattr(one, "initial_seed")]
+        seeds = [int(record.seed), *(generator.initial_seed() for generator in own)]
+        return generators.seeded(*seeds, self._first_step, self._epoch, others=own)
+
+    def _shuffling(self) -> list[Any]:
+        """Return the samplers' generators that the run seeds too, if the data are declared."""
+        loaders = () if self._reason else filter(is_data_loader, self._within)
+        return [getattr(loader.sampler, "generator", None) for loader in loaders]
 
     def _start_workers(self) -> None:
         """Start the persistent workers that an undisturbed run would have at this point.
@@ -371,15 +432,13 @@ class WrapperFeed(ReplayFeed):
 
     def _begin_corrections(self) -> None:
         """Correct this pass if the checkpoint has another rule, or lacks the wrapper's counters."""
-        rule = self._replays.stored_rule
-        if rule == PLAIN and not any(part.calls for part in self.record.parts):
+        if self._replays.stored_rule == PLAIN and not any(part.calls for part in self.record.parts):
             return
-        self._corrected = CorrectedPass(
-            self._within, rule, self._epoch, self._is_replay, self._warn
-        )
-        # A stored record is of an earlier resume, which has warned and saved the shuffle since.
-        if rule == OUTER_EPOCH and self._is_replay and not self._is_resumed:
-            self._corrected.warn_of_shuffle(self.record.parts)
+        # Only an epoch that the stored rule has begun needs its calls. A new one is a plain pass.
+        self._corrected = CorrectedPass(self._within, self._replays.rule, self._epoch)
+        # A stored record is of an earlier resume, which has saved the shuffle since.
+        if self._replays.rule == OUTER_EPOCH and not self._is_resumed:
+            self.loss = LOST_SHUFFLE
 
     def find_parts(self) -> list[Any]:
         """Return the wrapper's parts. A new object takes the history of the one in its place.
@@ -389,8 +448,13 @@ class WrapperFeed(ReplayFeed):
         part_of = self._replays.part_of
         former = self.record.parts
         parts = [part_of(EpochPart, taker) for taker in self._takers()]
-        parts += [part_of(GeneratorPart, own) for one in self._within for own in generators_of(one)]
-        for place, wrapper in enumerate(itertools.filterfalse(is_data_loader, self._within)):
+        holders = [holder for one in self._within for holder in (one, *samplers_of(one))]
+        holders += [one.dataset for one in self._within if is_data_loader(one)]
+        for own in generators_of(holders):
+            # numpy and PyTorch both have a class Generator, whose states must not be confused.
+            kind = "" if hasattr(own, "initial_seed") else f"random {type(own).__name__}"
+            parts.append(part_of(GeneratorPart, own, kind))
+        for place, wrapper in enumerate(self._holders()):
             # The place tells apart the counters of two wrappers of one class.
             prefix = f"{type(wrapper).__name__}[{place}]."
             kinds = [
@@ -414,6 +478,14 @@ class WrapperFeed(ReplayFeed):
                 vars(part).update(dataclasses.asdict(same))
         return self.record.parts
 
+    def _holders(self) -> list[Any]:
+        """Return the iterables that may count. One with `set_epoch` is told its count instead."""
+        holders = [*itertools.filterfalse(is_data_loader, self._within)]
+        for loader in filter(is_data_loader, self._within):
+            inner = (loader.dataset, *samplers_of(loader))
+            holders += [x for x in inner if isinstance(x, Iterable) and not hasattr(x, "set_epoch")]
+        return holders
+
     def _takers(self) -> list[Any]:
         """Return the datasets and samplers whose epochs are parts."""
         return [taker for one in self._within for taker in epoch_takers(one)]
@@ -425,14 +497,14 @@ class WrapperFeed(ReplayFeed):
             part.has_stored_number = self._is_replay and part.feed == self._key
             # A resume that left the part at its first value has changed nothing.
             was_continued = part.is_left_alone and part.start != part.first
+            was_continued &= isinstance(part, CounterPart)  # a generator only draws other numbers
             if self._is_replay:
                 part.repeat()
             else:
                 part.begin(self._is_resumed)
             # The program resets this part in each epoch, so the resume was wrong to continue it.
-            # That shows only now, one pass later. A reset by `set_epoch` needs no warning, since
-            # the resume would have seen such a call.
-            if was_continued and part.is_set and part.start == part.first and not part.is_called:
+            # That shows only now, one pass later.
+            if was_continued and part.is_set and part.start == part.first:
                 self._warn(_BEGINS_AGAIN_WARNING.format(part.kind))
             part.feed = self._key
             part.is_called = False
@@ -489,47 +561,53 @@ class WrapperFeed(ReplayFeed):
         return True
 
     def after_call(self, part: EpochPart, number: int) -> None:
-        """Note a call of `set_epoch` within the pass, and warn of a count that has begun again."""
+        """Note a call of `set_epoch` within the pass, and correct it if its count is behind."""
+        # The first call of a pass decides, since only that one compares with `part.number`.
+        if not part.is_called:
+            part.lag = self._lag_of(part, number)
+            part.is_counted |= part.lag > 0
+            self._note_number(part, number)
         with self._replays.calling():
-            follow = self._corrected.follow if self._corrected else self._follow
-            due = follow(part, number)
-        # Only the first call of a pass is compared and stored.
-        if part.is_called:
-            return
-        # A wrapper that always gives the same number has no count. After one epoch that is unknown.
-        may_be_count = part.number != part.first_number or self._epoch == 1
-        is_first_again = self._is_resumed and may_be_count and due == part.first_number
-        is_behind = part.is_counted and due <= part.number  # a lost count that was not moved on
-        # A replay rightly repeats the number of its pass.
-        if (is_first_again or is_behind) and not self._is_replay:
-            self._warn(COUNTS_AGAIN_WARNING)
+            if part.lag:
+                part.write(number + part.lag)
+            if self._corrected:
+                self._corrected.follow(part, number)
+
+    def _lag_of(self, part: EpochPart, number: int) -> int:
+        """Return by how much a number is behind, because the restart has reset a hidden count.
+
+        Only a replay can show such a count, since the checkpoint has the number of its pass. In a
+        new pass, an earlier number may be meant.
+        """
+        # Under SEEDED no number was stored, and a count that begins at 0 has missed all epochs.
+        if part.number is None:
+            is_seeded = self._corrected and self._replays.stored_rule == SEEDED
+            return self._epoch if is_seeded and not number else 0
+        has_begun_again = self._is_resumed and number <= part.first_number
+        if self._is_skipping:
+            lag = part.number - number if has_begun_again and part.has_stored_number else 0
+            if lag and not part.stride:
+                self.loss = _LOST_COUNT.format(number, part.number)
+            return lag
+        # The next number is known only while all have grown evenly, unlike those of `count // 3`.
+        if part.stride == 0:
+            return 0
+        lag = part.number + (part.stride or part.calls or 1) - number
+        return lag if lag == part.lag or (has_begun_again and part.is_counted) else 0
+
+    def _note_number(self, part: EpochPart, number: int) -> None:
+        """Store a pass's first number, and warn of a count that seems to have begun again."""
+        due = number + part.lag
         if part.first_number is None:
             part.first_number = number
         elif not self._is_skipping:  # a replay repeats a number, which is no growth
+            # A wrapper that always gives one number has no count. After one epoch that is unknown.
+            may_count = part.number != part.first_number or self._epoch == 1
+            if self._is_resumed and may_count and due == part.first_number:
+                self._warn(_COUNTS_AGAIN_WARNING)
             growth = due - part.number
             part.stride = growth if part.stride in (None, growth) else 0
         part.number = due
-
-    def _follow(self, part: EpochPart, number: int) -> int:
-        """Follow a call from a count that the restart has reset by one with the number that is due.
-
-        Returns: that number. Only a replay can show such a count, since the checkpoint has the
-        number of its pass. In a new pass, an earlier number may be meant.
-        """
-        # The first call of a pass decides, since only that one compares with `part.number`.
-        if not part.is_called and part.number is not None:
-            if self._is_skipping:
-                has_begun_again = part.has_stored_number and number <= part.first_number
-                part.lag = part.number - number if has_begun_again else 0
-                if part.lag:
-                    self._warn(_LOST_COUNT_WARNING.format(number, part.number))
-            # A lag holds only while the numbers grow as all earlier ones did. It would falsify
-            # `count // 3`, and the numbers of a wrapper that has caught up by itself.
-            elif not part.stride or number + part.lag != part.number + part.stride:
-                part.lag = 0
-        if part.lag:
-            part.write(number + part.lag)
-        return number + part.lag
 
     def end_pass(self) -> None:
         """Note the parts' values, and let go of the program's objects."""
@@ -545,21 +623,80 @@ class WrapperFeed(ReplayFeed):
         self._within = []
 
 
-class GeneratorFeed(WrapperFeed):
-    """A plain DataLoader with a generator that the run does not seed, and so has to restore.
-
-    Seeding it too would change the order of the epochs that checkpoints have begun. In all
-    else the pass is a ReplayFeed's.
-    """
+class IterableFeed(WrapperFeed):
+    """A plain DataLoader, which gets the run's epoch and seed, or an iterable without any."""
 
     def _takers(self) -> list[Any]:
-        """Return none, since a plain DataLoader always gets the run's epoch."""
+        """Return none, since they always get the run's epoch."""
         return []
 
     def _choose_values(self) -> None:
-        """After a single pass, restore nothing: the program may seed alike in each epoch."""
-        self._is_resumed &= self._is_replay or self._epoch > 1
+        """Continue the first pass's counters only in a loader that was made alike.
+
+        After one pass no history shows that the program makes a loader for each epoch, as for each
+        of its files. The position in one file must not be applied to the next.
+        """
+        settings = batch_contents.digest_of(self._holders())
+        if self._epoch == 1 and not self._is_replay:
+            self._is_resumed &= settings == self.record.settings
+        self.record.settings = settings
         super()._choose_values()
 
+    def _begin_corrections(self) -> None:
+        """All rules make the same pass over such a loader."""
+
+    def _make_up_for_set_up(self) -> None:
+        """Start the counters again. A pass that is dropped could use up an iterator."""
+        self._reset_counters()
+
+    def _is_seeded(self) -> bool:
+        """Other iterables see the program's generators, as in a plain loop."""
+        return any(map(is_data_loader, self._within))
+
     def _first_batch(self) -> tuple[Any, Iterator[Any]]:
-        return ReplayFeed._start_epoch(self)
+        set_epoch(self.loader, self._epoch)
+        return super()._first_batch()
+
+
+class PreparedFeed(IterableFeed):
+    """A loader that accelerate has divided. It reads ahead itself, and its steps see its flags.
+
+    The feed must not look ahead too: `end_of_dataloader` would be set one step early, and
+    accelerate's gradient accumulation reads that flag.
+    """
+
+    def __init__(self, loader: Any, job: Job, start: tuple[int, int], replays: Replays):
+        super().__init__(loader, job, start, replays)
+        # Without a batch sampler the data set makes the batches, whose size is unknown.
+        if loader.batch_sampler is not None:
+            with contextlib.suppress(AttributeError, TypeError):  # a sampler without a batch_size
+                self.batch = loader.total_batch_size
+
+    def end_step(self) -> bool:
+        """Also tell accelerate if another rank's last batch has ended its loop."""
+        is_last = super().end_step()
+        # A loader that has reached its own end is no longer active, and must not end twice. This
+        # rank's iterator may instead have been dropped before that end.
+        if is_last and self.loader.gradient_state.active_dataloader is self.loader:
+            self.loader.end()
+        return is_last
+
+    def _look_ahead(self) -> bool:
+        """Read accelerate's flag, which its own read-ahead has set, and fetch nothing."""
+        return self.loader.end_of_dataloader
+
+    def _shuffling(self) -> list[Any]:
+        """Return the generator that accelerate keeps equal on all ranks, and shuffles with."""
+        return [getattr(self.loader, "synchronized_generator", None)]
+
+    def _first_batch(self) -> tuple[Any, Iterator[Any]]:
+        """Tell the loader itself too, or it would give its sampler its own count, from 0."""
+        self.loader.set_epoch(self._epoch)
+        return super()._first_batch()
+
+
+def _only_advances(value: Any) -> bool:
+    """Return whether this is an iterator that cannot begin again, and is no counter."""
+    is_plain = type(value).__module__ in _PLAIN_ITERATORS and isinstance(value, Iterator)
+    # A DataLoader with persistent workers resets its one iterator for each pass.
+    return is_plain and count_of(value) is None and not getattr(value, "_persistent_workers", False)

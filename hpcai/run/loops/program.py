@@ -276,8 +276,7 @@ class LoopProgram:
         # A finished loop gets its feed too, since later loops may continue its loader or iterator.
         # A round that the first start never made gets none.
         if loop.has_batches and (saved or not loops.is_catching_up):
-            is_tracked = any(loader is other for other in kept)
-            total = self._epochs.begin(loop, outer, loader, data, not saved, is_tracked)
+            total = self._epochs.begin(loop, outer, loader, data, not saved, kept)
         # Ending at the present step makes the loop empty.
         if loops.is_catching_up:
             return job.step
