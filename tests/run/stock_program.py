@@ -92,7 +92,6 @@ def prepared(run):
     seen = run.track(seen=[])
     for _ in run.epochs(3):
         for x in run.batches(loader):
-            accelerator.step = run.batch_index  # as the warning of a resume advises
             with accelerator.accumulate():
                 seen.append([*run.comm.allgatherv(x).tolist(), accelerator.sync_gradients])
             after_step(run)

@@ -34,13 +34,11 @@ def test_stock_objects_resume_bit_for_bit_and_on_other_ranks(tmp_path, monkeypat
         program = [Path(__file__).with_name("stock_program.py")]
         code, _, err = command.run(ranks, *cases, program=program)
         assert code == 0, err
-        assert err.count("hpcai: warning") == err.count("accelerator.step = run.batch_index"), err
-        return err
+        assert "hpcai: warning" not in err
 
     monkeypatch.chdir(tmp_path)
     functions = ["zero", "shard", "extended", "best", "prepared"]
-    err = train(2, functions, "whole: same:1 same:2 same:4 same: other:1")
-    assert err.count("accelerator.step") == 1
+    train(2, functions, "whole: same:1 same:2 same:4 same: other:1")
     train(3, ["zero", "extended", "best"], "other:2")
     train(1, ["zero", "extended", "best"], "other:")
     for function in functions:

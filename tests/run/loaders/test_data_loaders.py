@@ -409,7 +409,7 @@ def test_own_data_name_the_batches_that_they_lose(tmp_path, capsys):
     start(tmp_path, body, leave_at=0)
     assert start(tmp_path, body, 2) == [0, 1, 2]
     changed, uneven = capsys.readouterr().err.splitlines()
-    assert "number of ranks has changed" in changed
+    assert "began on 1 rank, not on 2" in changed
     assert "different numbers of batches" in uneven
 
 

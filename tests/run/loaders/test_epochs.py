@@ -398,7 +398,7 @@ def breaks_before_the_loop(run, make):
         (resets_by_assignment, "write `total = run.track(total=total)`"),
         (counts_from_now, "not from run.step"),
         (enumerates, "Use run.epoch as the index"),
-        (shuffles_in_place, "some may come twice"),
+        (shuffles_in_place, "may repeat and skip samples"),
         (draws_from_its_own_generator, "No checkpoint holds rng"),
         (forgets_its_rate, "No checkpoint holds rate"),
         (breaks_before_the_loop, "decide on a break after the loop"),

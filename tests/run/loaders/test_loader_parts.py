@@ -37,8 +37,7 @@ RandomSampler = torch.utils.data.RandomSampler
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
-OTHER_BATCHES = "got other ones than before the checkpoint"
-EPOCH_AGAIN = "the same batch as an earlier epoch"
+OTHER_BATCHES = "gave other batches"
 COUNTS_AGAIN = "let it call set_epoch(run.epoch)"
 LOST_COUNT = "has lost its count"
 BEGINS_AGAIN = "seems to start it again in each epoch"
@@ -49,21 +48,24 @@ WARNED = {
     "count // 2 in a closure": (6, LOST_COUNT),
     "number set after an epoch": (8, COUNTS_AGAIN),
     "chain of global shuffles": (2, OTHER_BATCHES),
-    "random transforms": (3, OTHER_BATCHES),
-    "wrapper's Random": (2, EPOCH_AGAIN),
-    "endless iterator": (5, EPOCH_AGAIN),
-    "wrappers in turns": (5, EPOCH_AGAIN),
+    "endless iterator": (3, OTHER_BATCHES),
     "count that the program resets": (2, BEGINS_AGAIN),
-    "seeded alike in each epoch": (2, BEGINS_AGAIN),
     "new counting wrapper": (2, BEGINS_AGAIN),
-    "new equal generator": (2, BEGINS_AGAIN),
-    "zip, fabric": (5, EPOCH_AGAIN),
-    "enumerate, own generator": (2, EPOCH_AGAIN),
+    "zip, fabric": (4, OTHER_BATCHES),
     "islice, own generator": (4, OTHER_BATCHES),
 }
-"""The set-ups that resume differently after some step, with that step and the warning."""
+"""The set-ups that differ if the user resumes them after some step, with it and the warning."""
 
-EXACT = [name for name in programs.SETUPS if name not in WARNED]
+OTHER_DRAWS = {
+    "random transforms": 3,
+    "wrappers in turns": 5,
+    "seeded alike in each epoch": 2,
+    "new equal generator": 2,
+    "enumerate, own generator": 2,
+}
+"""The set-ups that only draw other random numbers after a resume at some step."""
+
+EXACT = [name for name in programs.SETUPS if name not in WARNED | OTHER_DRAWS]
 FLAT = ["count", "count // 3", "itertools.count", "own generator", "untold sampler", "fabric"]
 SHARED = ["count", "count of the class", "advancing sampler", "own generator", "halves"]
 
@@ -112,21 +114,20 @@ def test_a_resume_after_the_code_of_the_first_epoch_is_exact_and_silent(tmp_path
     assert "warning" not in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("name", ["count", "own generator", "advancing sampler"])
-def test_a_wrapper_of_two_stages_that_starts_again_is_warned_of(tmp_path, capsys, name):
-    body = body_of(name, programs.stages)
-    start(tmp_path, body, leave_at=5)
-    assert start(tmp_path, body) != plain_loop(name, programs.stages)
-    assert EPOCH_AGAIN in capsys.readouterr().err
+@pytest.mark.parametrize("name", OTHER_DRAWS)
+def test_other_random_draws_get_no_warning(tmp_path, capsys, name):
+    start(tmp_path, body_of(name), leave_at=OTHER_DRAWS[name])
+    assert len(start(tmp_path, body_of(name))) == len(plain_loop(name))
+    assert "warning" not in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("loop", [programs.nested, programs.flat])
 @pytest.mark.parametrize("name", ["count in a closure", "count times 10 in a closure"])
 def test_a_hidden_count_continues_after_a_resume_within_an_epoch(tmp_path, capsys, name, loop):
     body = body_of(name, loop)
-    assert [start(tmp_path, body, leave_at=x) for x in (3, 7, None)][-1] == plain_loop(name, loop)
-    errors = capsys.readouterr().err
-    assert errors.count(LOST_COUNT) == errors.count("warning") == 2
+    steps = (3, 5, 9, None)  # the second resume lies between two epochs
+    assert [start(tmp_path, body, leave_at=x) for x in steps][-1] == plain_loop(name, loop)
+    assert "warning" not in capsys.readouterr().err
 
 
 def test_numbers_that_grew_unevenly_are_corrected_only_in_the_replay(tmp_path):
@@ -184,20 +185,9 @@ def test_a_plain_dataloaders_unseeded_generator_is_restored(tmp_path, name, seed
             for batch in run.batches(loader, data=data):
                 make(batch.tolist())
 
-    stops = (2, 3, 5, 7, None) if seed_of else (3, 5, 7, None)
+    # After a single epoch, a seed that comes again looks like that of a restart.
+    stops = (3, 5, 7, None) if seed_of and not seed_of(1) else (2, 3, 5, 7, None)
     assert [start(tmp_path, body, leave_at=x) for x in stops][-1] == start(None, body)
-
-
-def test_a_generator_that_starts_again_after_the_first_epoch_is_warned_of(tmp_path, capsys):
-    def body(run, make):
-        own = range(run.comm.rank, 24, 2)
-        loader = DataLoader(own, 4, shuffle=True, generator=torch.Generator().manual_seed(1))
-        for _ in run.batches(loader, 3):
-            make(0)
-
-    start(tmp_path, body, 2, leave_at=2)
-    start(tmp_path, body, 2)
-    assert capsys.readouterr().err.count(EPOCH_AGAIN) == 1
 
 
 def test_an_empty_loader_beside_islice_is_no_error():

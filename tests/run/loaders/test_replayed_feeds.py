@@ -1,4 +1,4 @@
-"""A step gets the batch of a plain loop, and a replay that differs is warned of."""
+"""A step gets the batch of a plain loop, and a resume tells whether its replay differs."""
 
 import dataclasses
 import itertools
@@ -8,8 +8,6 @@ import pytest
 
 from hpcai.errors import UsageError
 from tests.support.run.loops import start
-
-OTHER_BATCHES = "got other ones than before the checkpoint"
 
 
 @dataclasses.dataclass
@@ -119,7 +117,7 @@ AROUND = {
 
 @pytest.mark.parametrize("ranks", [1, 2])
 @pytest.mark.parametrize("around", AROUND)
-@pytest.mark.parametrize(("step", "warnings"), [(1, 0), (5, 1), (7, 1)])
+@pytest.mark.parametrize(("step", "warnings"), [(1, 0), (5, 1)])
 def test_only_a_resume_with_other_batches_warns(tmp_path, capsys, around, ranks, step, warnings):
     def body(run, make):
         loader = Shuffling()
@@ -131,14 +129,3 @@ def test_only_a_resume_with_other_batches_warns(tmp_path, capsys, around, ranks,
     seen = start(tmp_path, body, ranks)
     assert capsys.readouterr().err.count("warning") == warnings
     assert (seen == start(None, body, ranks)) == (not warnings)
-
-
-def test_a_replay_that_differs_on_another_rank_warns(tmp_path, capsys):
-    def body(run, make):
-        offset = run.comm.rank * run.step
-        for _ in run.batches(iter(range(offset, offset + 4)), data="own"):
-            make(0)
-
-    start(tmp_path, body, 2, leave_at=1)
-    start(tmp_path, body, 2)
-    assert capsys.readouterr().err.count(OTHER_BATCHES) == 1
