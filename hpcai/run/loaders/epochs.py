@@ -189,10 +189,12 @@ class Epochs:
 
     def _require_asked(self, harm: str) -> None:
         """Refuse a resume that is not whole, unless the user has asked for it. Collective."""
-        is_unasked = self._job.settings.resume == continuation.IN_REQUEUE
-        if is_unasked and not continuation.is_asked_by_variable():
+        job = self._job
+        # A requeue of a branch has resume=PATH too, but reads the branch's own checkpoint.
+        is_asked = job.settings.resume == "auto" or job.source.origin
+        if not (is_asked or continuation.is_asked_by_variable()):
             raise CheckpointError(f"{harm} To resume anyway, start with HPCAI_RESUME=auto")
-        self._job.events.warn_once(harm)
+        job.events.warn_once(harm)
 
     @advisory()
     def _warn_of_replaced(self, given: Mapping[str, int], epoch: int) -> None:

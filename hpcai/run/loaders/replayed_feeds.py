@@ -64,6 +64,7 @@ class ReplayFeed(BatchFeed):
     """
 
     is_per_rank = True
+    _indices: SampleIndices  # of the present pass
 
     def __init__(
         self, loader: Any, job: Job, start: tuple[int, int], replays: Replays, reason: str = ""
@@ -207,9 +208,7 @@ class ReplayFeed(BatchFeed):
 
     def _begin_pass(self) -> None:
         """Start the epoch's iterator, and fetch the first batch. Collective."""
-        self._indices = SampleIndices()
-        with self._indices:
-            self._next, self._iterator = self._start_epoch()
+        self._next, self._iterator = self._start_epoch()
         # All ranks raise, or those with a batch would wait in their step.
         if votes.any_true(self._comm, self._next is END):
             raise self._no_batch_error()

@@ -42,6 +42,7 @@ from hpcai.run.loaders.loader_parts import (
 )
 from hpcai.run.loaders.pass_rules import LOST_SHUFFLE, OUTER_EPOCH, PLAIN, SEEDED, CorrectedPass
 from hpcai.run.loaders.replayed_feeds import END, ReplayFeed, Replays
+from hpcai.run.loaders.sample_indices import SampleIndices
 from hpcai.run.tracked import arrays, generators
 
 PREPARED_LOADER = ("accelerate.data_loader", "DataLoaderStateMixin")
@@ -385,7 +386,8 @@ class WrapperFeed(ReplayFeed):
 
     def _first_batch(self) -> tuple[Any, Iterator[Any]]:
         """Return the first batch and the iterator."""
-        with self._seeding() if self._is_seeded() else contextlib.nullcontext():
+        self._indices = SampleIndices()
+        with self._indices, self._seeding() if self._is_seeded() else contextlib.nullcontext():
             batches = iter(self.loader)
             # Still under the seed, since a sampler draws its shuffle only at the first batch.
             first = next(batches, END)

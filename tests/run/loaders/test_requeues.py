@@ -29,7 +29,7 @@ def requeue(tmp_path, monkeypatch):
 
     def allocation(body, ranks=1, leave_at=None):
         monkeypatch.setenv("SLURM_RESTART_COUNT", str(next(restarts)))
-        return start(tmp_path, body, ranks, leave_at=leave_at, resume="requeue")
+        return start(tmp_path, body, ranks, leave_at=leave_at)
 
     return allocation
 
@@ -229,6 +229,7 @@ def test_own_data_change_their_ranks_only_between_epochs(requeue):
     assert requeue(body, 2) == [[1], [2], [3]] * 3
 
 
+@pytest.mark.slow
 def test_other_ranks_may_not_shift_a_schedule_that_counts_steps(requeue):
     def body(run, make):
         optimizer = torch.optim.SGD([torch.zeros(1)])
