@@ -290,7 +290,9 @@ class SampledFeed(SeekingFeed):
                 "data='shared' if they have, or data='own' if each rank has its own"
             )
         dataset = self.loader.dataset
-        if hasattr(type(dataset), "load_state_dict") and id(dataset) not in map(id, tracked):
+        # A loader that can be tracked saves its dataset's state.
+        is_saved = any(one is dataset or one is self.loader for one in tracked)
+        if hasattr(type(dataset), "load_state_dict") and not is_saved:
             self._job.resume_only_if_asked(
                 f"No checkpoint holds the state_dict() of the dataset {type(dataset).__name__}. "
                 "Pass it to run.track(), as hpcai.per_rank(dataset) if the ranks' states differ"

@@ -342,6 +342,9 @@ class LoopProgram:
     def _note_state(self, loop: LoopRecord, is_finished: bool) -> list[Any]:
         """Tell the tracked state of a loop's start, and return all objects within that state."""
         kept = self.tracked.begin_loop(is_finished, is_in_epoch=bool(self.outer))
+        for one in kept:
+            if hasattr(type(one), "unsaved_state") and one.unsaved_state():
+                self._job.resume_only_if_asked(one.unsaved_state())
         # The code after a skipped loop must draw as if the loop's steps had drawn before it.
         if is_finished and self.outer:
             self._mark(loop.place)

@@ -282,3 +282,17 @@ def test_a_datasets_state_must_be_tracked_for_a_requeue(requeue, capsys, wrap):
     assert (NOT_REQUEUED in capsys.readouterr().err) == (not wrap)
     if wrap:
         assert requeue(body) == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_a_tracked_loader_is_requeued_unless_workers_have_its_state(requeue, capsys, workers):
+    stateful = pytest.importorskip("hpcai.torch.data").StatefulDataLoader
+
+    def body(run, make):
+        loader = run.track(loader=stateful(Drifting([0, 0]), num_workers=workers))
+        for batch in run.batches(loader, 2):
+            make(batch.item())
+
+    requeue(body, leave_at=0)
+    assert capsys.readouterr().err.count(NOT_REQUEUED) == workers
+    assert workers or requeue(body) == [1, 2, 3, 4]
