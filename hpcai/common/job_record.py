@@ -3,7 +3,7 @@
 It has three parts, each in the place where its readers can find it:
 
     JobRecord       $HPCAI_JOB_FILE            was this stop a preemption; has the job got further?
-    TrainingRecord  beside the checkpoints     whose are they: which command, training and step?
+    TrainingRecord  beside the checkpoints     whose are they: which job, training and step?
     PatternRecord   beside the job's log       in which order did a program write its own?
 
 hpcai's clients write the first through run/queue/requeue.py, and Lightning and Trainer the second
@@ -13,9 +13,11 @@ last two.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import json
 import os
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -29,6 +31,9 @@ FORMAT = 1
 
 MAX_BYTES = 64 << 20
 """A larger file is no record. That of a pattern takes about 200 bytes for each checkpoint."""
+
+FINAL_SUFFIX = ".final"
+"""Of the file or folder beside a TrainingRecord that holds the finished training's state."""
 
 
 class JobRecord(NamedTuple):
@@ -99,23 +104,18 @@ class JobRecord(NamedTuple):
 
 
 class TrainingRecord(NamedTuple):
-    """An unfinished training of Lightning or Trainer. Paths are relative to the record's folder.
+    """A training that a later start may continue. Paths are relative to the record's folder.
 
     Attributes:
-        program: the name of the script or command, for messages.
-        command: a digest of its directory and arguments, which may hold a password or a token.
-        inputs: a digest of the scripts and configurations that these arguments name.
-        plan: a digest of Lightning's limits and of its model's shapes.
-        settings: a digest of the hyperparameters.
         job, job_file, restarts: the batch job, its $HPCAI_JOB_FILE, and its number of requeues.
         process, lineage: random ids of the last process that used it, and of the first start of
             that program; see run/queue/continuation.py.
         stage: a digest of what tells it from the program's other trainings.
         is_finished: whether it has made its last step.
         is_whole: False if a resume would skip a hook or a sample, or drop state.
-        is_first_command: whether no other command had trained in that job's allocation.
-        number: how many trainings of the command came before this one in the folder.
-        directory: the one that the program named for checkpoints; "" if that tells no training.
+        number: how many trainings of its process came before it in the folder.
+        order: its place among the folder's records, by their age.
+        limit: the number of steps, or else of epochs, that it was to make.
         origin: the checkpoint that the program named when this training first began.
         checkpoint, step: the furthest complete checkpoint; "" before the first.
         inode: the checkpoint's, which a file that was downloaded with a record cannot have.
@@ -125,11 +125,6 @@ class TrainingRecord(NamedTuple):
         file_kinds: the files in Trainer's last checkpoint when its save ended, without digits.
     """
 
-    program: str = ""
-    command: str = ""
-    inputs: str = ""
-    plan: str = ""
-    settings: str = ""
     job: str = ""
     job_file: str = ""
     restarts: int = 0
@@ -138,9 +133,9 @@ class TrainingRecord(NamedTuple):
     stage: str = ""
     is_finished: bool = False
     is_whole: bool = True
-    is_first_command: bool = False
     number: int = 0
-    directory: str = ""
+    order: int = 0
+    limit: float = 0.0
     origin: str = ""
     checkpoint: str = ""
     step: int = 0
@@ -259,3 +254,48 @@ def write(path: str | Path, record: Record) -> None:
             file.write(text.ljust(os.path.getsize(path)))
             file.flush()
             os.fsync(file.fileno())
+
+
+def trainings_of(job_file: str) -> list[Path]:
+    """Return the paths of the TrainingRecords that a job has begun. Some may be gone."""
+    try:
+        names = Path(f"{job_file}.trainings").read_bytes().split(b"\0")[:-1] if job_file else []
+    except FileNotFoundError:
+        return []
+    return [Path(os.fsdecode(name)) for name in dict.fromkeys(names)]
+
+
+def add_training(job_file: str, path: Path) -> None:
+    """Add to `trainings_of`, if there is a job file. A failure only leaves files behind."""
+    if job_file:
+        with contextlib.suppress(OSError), open(f"{job_file}.trainings", "ab") as file:
+            file.write(os.fsencode(path) + b"\0")
+
+
+def remove_training(path: Path, record: TrainingRecord) -> None:
+    """Delete a TrainingRecord with its links and its final state. Its checkpoints stay."""
+    with contextlib.suppress(OSError):
+        remove_links(path, record)
+        # A record may have any content, so only a file that is named after it is deleted.
+        final = path.parent / record.checkpoint
+        if final.name == path.stem + FINAL_SUFFIX and final.exists():
+            shutil.rmtree(final) if final.is_dir() else final.unlink()
+        path.unlink()
+
+
+def remove_links(path: Path, record: TrainingRecord) -> None:
+    """Delete the links that the TrainingRecord in `path` names. Raises: OSError."""
+    for name in record.links:
+        link = path.parent / os.path.basename(name)
+        if link.is_symlink():  # a real file of that name is a checkpoint of Lightning's own
+            link.unlink()
+
+
+def remove_finished_trainings(job_file: str) -> None:
+    """Delete what a complete job's trainings have kept for a requeue. Raises: OSError."""
+    for path in trainings_of(job_file):
+        with contextlib.suppress(UsageError):
+            record = read_part(path, TrainingRecord())
+            if record.is_finished and record.job_file == os.path.abspath(job_file):
+                remove_training(path, record)
+    Path(f"{job_file}.trainings").unlink(missing_ok=True)

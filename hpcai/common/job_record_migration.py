@@ -5,7 +5,7 @@
     0.7          A PatternRecord belongs to one job, and lies beside that job's record. Trainer has
                  no TrainingRecord: one file in output_dir has each job's step, and the marker of a
                  checkpoint that is being written names the job's record.
-    0.8          Only the number is missing.
+    0.8          The number is missing. A TrainingRecord names no stage, but may name a directory.
 
 A field that a record lacks gets its default, and one that has gone is ignored.
 """
@@ -13,12 +13,14 @@ A field that a record lacks gets its default, and one that has gone is ignored.
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import json
+import os
 import re
 from pathlib import Path
 from typing import Any
 
-from hpcai.common import environment
+from hpcai.common import files
 
 _TRAINER_STEPS = "_hpcai-job.json"
 
@@ -28,7 +30,15 @@ def fields_in(text: str) -> Any:
     if match := re.fullmatch(r"(?s)(\d+) (.+)", text):
         step = int(match[1])
         return {"directory": match[2], "checkpoint": "", "began": step, "saved": step + 1}
-    return json.loads(text)
+    fields = json.loads(text)
+    if isinstance(fields, dict) and "inputs" in fields and fields.get("directory"):
+        fields.setdefault("stage", stage_in(fields["directory"]))
+    return fields
+
+
+def stage_in(directory: str) -> str:
+    """Return the stage of a TrainingRecord that is known only by its checkpoints' directory."""
+    return f"directory {directory}"
 
 
 def pattern_file(job_file: str) -> str:
@@ -36,22 +46,19 @@ def pattern_file(job_file: str) -> str:
     return f"{job_file}.pattern"
 
 
-def trainer_step(output_dir: Path) -> int:
-    """Return the step that this job has noted outside of a TrainingRecord; 0 if none."""
-    absent = (FileNotFoundError, NotADirectoryError, ValueError, LookupError, TypeError)
-    with contextlib.suppress(*absent):
-        steps = json.loads((output_dir / _TRAINER_STEPS).read_bytes())
-        return int(steps[environment.value_of("JOB_FILE")])
-    return 0
+def convert_trainer_steps(output_dir: Path) -> None:
+    """Give each job whose step is noted outside of a TrainingRecord such a record."""
+    unusable = (FileNotFoundError, NotADirectoryError, ValueError, AttributeError, TypeError)
+    with contextlib.suppress(*unusable):
+        for job_file, step in json.loads((output_dir / _TRAINER_STEPS).read_bytes()).items():
+            # With -1, any start of that job counts as a later allocation.
+            fields = {"job_file": os.path.abspath(job_file), "restarts": -1}
+            fields |= {"checkpoint": f"checkpoint-{step}", "step": int(step)}
+            name = hashlib.sha256(os.fsencode(job_file)).hexdigest()[:12]
+            files.write_durably(output_dir / f"_hpcai-training-{name}.json", json.dumps(fields))
+        (output_dir / _TRAINER_STEPS).unlink()
 
 
-def remove_trainer_step(output_dir: Path) -> None:
-    """Remove the file of `trainer_step`, once a TrainingRecord has taken this job's step over."""
-    with contextlib.suppress(OSError):
-        if trainer_step(output_dir):
-            (output_dir / _TRAINER_STEPS).unlink()
-
-
-def marker_texts(record_name: str) -> set[str]:
+def marker_texts(record_name: str, job_file: str) -> set[str]:
     """Return what Trainer's markers may hold if they are those of this TrainingRecord."""
-    return {record_name, environment.value_of("JOB_FILE") or record_name}
+    return {record_name, job_file or record_name}

@@ -97,7 +97,8 @@ def _lightning(package: str) -> Patch:
         optional=(
             f"{fabric}.plugins.io.torch_io:_atomic_save",
             f"{package}.utilities.combined_loader:CombinedLoader.__iter__",
-            f"{connector}._parse_ckpt_path",
+            f"{fabric}.loggers.csv_logs:_ExperimentWriter._check_log_dir_exists",
+            f"{package}.trainer.connectors.checkpoint_connector:SLURMEnvironment",
             f"{connector}._restore_modules_and_callbacks",
         ),
         when=f"the import of `{package}`, with {BRIDGE} under a launcher",
@@ -109,7 +110,8 @@ def _lightning(package: str) -> Patch:
         "tells whose a checkpoint is, so that no job resumes from another's link",
         noticed="One more callback during `fit`, and an exit after SIGUSR1. A checkpoint has a "
         "temporary name while it is written. After a resume in a new directory, that has the best "
-        "checkpoints so far. The same command resumes an unfinished `fit` without a `ckpt_path`",
+        "checkpoints so far. A requeue resumes without a `ckpt_path`, skips a finished `fit`, and "
+        "appends to a CSVLogger's file",
         written_for=LIGHTNING,
         without="Lightning saves no checkpoint when the job is preempted",
         needs=(f"{package}.callbacks:ModelCheckpoint._save_last_checkpoint",),
@@ -477,8 +479,8 @@ PATCHES = {
         targets=("transformers.trainer:DEFAULT_CALLBACKS", "transformers.trainer:Trainer.train"),
         when=f"the import of transformers' Trainer, with {BRIDGE} under a launcher",
         reason="Saves a checkpoint and exits after SIGUSR1, and resumes only from a whole one",
-        noticed="Three more callbacks, and markers and a record in `output_dir`. The same command "
-        "finds `args.resume_from_checkpoint` set if its training is unfinished. A resume skips a "
+        noticed="Three more callbacks, and markers and a record in `output_dir`. A requeue "
+        "resumes without `resume_from_checkpoint`, and skips a finished `train`. A resume skips a "
         "half-written checkpoint, and sets the loader's epoch. Another unfinished training's "
         "checkpoints are moved aside. Each checkpoint has a file `_epoch-RANK.pt`, by which an "
         "interrupted training keeps its order and its callbacks' state, and omits `eval_on_start`",

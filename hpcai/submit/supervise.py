@@ -280,6 +280,8 @@ def _finish(
         # Under PBS, schedulers.sh writes this file.
         if report.scheduler == "slurm" and report.log and (may_mislead or report.first_job):
             _status_file(report).write_text(f"{report.job} {code}\n")
+        if code == 0:
+            job_record.remove_finished_trainings(report.job_file)
         if may_mislead:
             job_record.write(report.job_file, record._replace(final_code=code))
         # After a failure a used record stays, since the scheduler may still requeue the job.

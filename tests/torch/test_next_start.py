@@ -4,6 +4,7 @@ The frameworks take long to import, so each start is a fork of one process that 
 It is one rank, with the variables of mpirun and of its job.
 """
 
+import csv
 import importlib.util
 import json
 import shutil
@@ -12,6 +13,7 @@ import sys
 
 import pytest
 
+from hpcai.common import job_record
 from tests.support.pages import with_this_python
 from tests.support.tied import tied
 
@@ -69,6 +71,7 @@ class Model(lightning.LightningModule):
     def training_step(self, x):
         self.steps += 1
         note(int(self.steps))
+        self.log("count", float(self.steps))
         return self.net(x).sum()
 
     def configure_optimizers(self):
@@ -79,6 +82,7 @@ def fit(model, directory="ckpt", last=False, steps=6, **given):
     quiet = {"enable_progress_bar": False, "enable_model_summary": False}
     trainer = lightning.Trainer(max_steps=steps, callbacks=[keeper], logger=CSVLogger("."), **quiet)
     trainer.fit(model, torch.utils.data.DataLoader(torch.ones(6, 1)), **given)
+    return trainer
 """
 
 
@@ -117,6 +121,7 @@ def stock(**options):
 ALL = [1, 2, 3, 4, 5, 6]
 REST = [4, 5, 6]
 OFFLINE = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
+ASKED = {"HPCAI_RESUME": "auto"}
 ONE_RANK = {
     f"OMPI_COMM_WORLD_{name}": value
     for name, value in {"RANK": "0", "SIZE": "1", "LOCAL_RANK": "0", "LOCAL_SIZE": "1"}.items()
@@ -127,6 +132,10 @@ def slurm(job, restarts=0):
     """Return the variables of a job of `hpcai submit`."""
     numbers = {"SLURM_JOB_ID": job, "SLURM_NTASKS": 1, "SLURM_RESTART_COUNT": restarts}
     return numbers | {"HPCAI_JOB_FILE": f"job-{job}"}
+
+
+def own_script(job, restarts=0):
+    return {"SLURM_JOB_ID": job, "SLURM_NTASKS": 1, "SLURM_RESTART_COUNT": restarts}
 
 
 def pbs(job, restarts=0):
@@ -174,15 +183,138 @@ def names(folder, pattern="*"):
     return sorted(path.name for path in folder.glob(pattern))
 
 
-@pytest.mark.parametrize(
-    "model, first, second",
-    [("Model(rate=float(VALUE))", 0.2, 0.3), ("Model(width=int(VALUE))", 1, 2)],
-    ids=["hyperparameter", "shape"],
+BARE = pytest.mark.parametrize(
+    "source",
+    [(LIGHTNING, "fit(Model())"), (TRAINER, "make().train()")],
+    ids=["lightning", "trainer"],
 )
-def test_another_experiment_of_one_command_line_begins_anew(program, model, first, second):
-    start = program(LIGHTNING, "VALUE = os.environ['VALUE']", f"fit({model}, None)")
-    start(stop=3, VALUE=first)
-    assert start(VALUE=second) == ALL
+
+
+@BARE
+@pytest.mark.parametrize("job", [slurm, own_script])
+def test_only_the_requeue_continues_a_job_s_work(program, source, job):
+    start = program(*source)
+    start(stop=3, **job(1))
+    assert start(FOLD=1, **job(2)) == ALL
+    assert start(**job(1, restarts=1)) == REST
+
+
+@BARE
+def test_the_next_fold_begins_anew_and_the_advice_continues_the_first(program, source, tmp_path):
+    start = program(*source)
+    start(stop=3, FOLD=0)
+    assert start(FOLD=1) == ALL
+    assert "HPCAI_RESUME=auto" in (tmp_path / "log").read_text()
+    assert start(FOLD=0, **ASKED) == REST
+    assert not names(tmp_path, "**/_hpcai*")
+
+
+REPORTS = {
+    "lightning": (
+        LIGHTNING,
+        "trainer = fit(model := Model())",
+        "best = trainer.checkpoint_callback.best_model_path",
+        "report = [best, trainer.callback_metrics, trainer.global_step, trainer.current_epoch]",
+        "def again():",
+        "    trainer.fit_loop.epoch_loop.max_steps = 12",
+        "    trainer.fit(model, torch.utils.data.DataLoader(torch.ones(6, 1)))",
+    ),
+    "trainer": (
+        TRAINER,
+        "trainer = make()",
+        "model = trainer.model",
+        "import json",
+        "report = [trainer.train(), json.dumps(vars(trainer.state), sort_keys=True)]",
+        "def again():",
+        "    global note",
+        "    note = lambda step, first=note: first(6 + step)",
+        "    trainer.train()",
+    ),
+}
+
+
+@pytest.mark.parametrize("framework", REPORTS)
+def test_a_finished_stage_stays_finished_and_the_next_resumes(program, tmp_path, framework):
+    start = program(
+        *REPORTS[framework],
+        "print(report, model.net.weight.item(), file=open('reports', 'a'), flush=True)",
+        "if 'KILL' in os.environ:",
+        "    os._exit(9)",
+        "again()",
+    )
+    assert start(code=9, KILL=1, **slurm(1)) == ALL
+    assert start(stop=9, **slurm(1, restarts=1)) == [7, 8, 9]
+    assert start(**slurm(1, restarts=2)) == [10, 11, 12]
+    assert len(set((tmp_path / "reports").read_text().splitlines())) == 1
+    job_record.remove_finished_trainings(str(tmp_path / "job-1"))
+    assert not names(tmp_path, "**/_hpcai*") + names(tmp_path, "hpc_ckpt*")
+
+
+@pytest.mark.parametrize(
+    "source",
+    [(LIGHTNING, "fit(Model(), steps=LIMIT)"), (TRAINER, "make(max_steps=LIMIT).train()")],
+    ids=["lightning", "trainer"],
+)
+def test_the_variable_takes_a_finished_training_to_a_raised_limit(program, source):
+    start = program(source[0], "LIMIT = int(sys.argv[1])", source[1])
+    start("3", **own_script(1))
+    assert start("6", **ASKED) == REST
+
+
+@pytest.mark.parametrize(
+    "source",
+    [(LIGHTNING, "os.chdir(folder); fit(Model())"), (TRAINER, "os.chdir(folder); make().train()")],
+    ids=["lightning", "trainer"],
+)
+def test_a_requeue_finds_its_work_in_a_directory_that_is_named_by_the_time(program, source):
+    start = program(
+        source[0],
+        "os.makedirs(folder := sys.argv[1])",
+        "os.symlink(os.path.abspath('steps'), f'{folder}/steps')",
+        source[1],
+    )
+    start("2027-01-04/09-00-00", stop=3, **slurm(1))
+    assert start("2027-01-05/13-02-00", **slurm(1, restarts=1)) == REST
+
+
+def test_a_requeue_appends_to_the_metrics_of_a_csv_logger(program, tmp_path):
+    start = program(
+        LIGHTNING,
+        "logger = CSVLogger('fixed', '', version='')",
+        "trainer = lightning.Trainer(max_steps=6, logger=logger, log_every_n_steps=1)",
+        "trainer.fit(Model(), torch.utils.data.DataLoader(torch.ones(6, 1)))",
+    )
+    start(stop=3, **slurm(1))
+    start(**slurm(1, restarts=1))
+    rows = csv.DictReader((tmp_path / "fixed/metrics.csv").read_text().splitlines())
+    assert [float(row["count"]) for row in rows] == ALL
+
+
+def test_a_new_job_does_not_take_the_file_of_lightning_s_own_requeue(program):
+    start = program(
+        LIGHTNING,
+        "from lightning.pytorch.trainer.connectors import signal_connector",
+        "signal_connector.call = lambda words: os._exit(9)",
+        "slurm = lightning.fabric.plugins.environments.SLURMEnvironment()",
+        "trainer = lightning.Trainer(max_steps=6, plugins=[slurm], logger=False)",
+        "signal.signal(signal.SIGUSR1, signal.SIG_DFL)",
+        "trainer.fit(Model(), torch.utils.data.DataLoader(torch.ones(6, 1)))",
+    )
+    start(stop=3, code=9, **own_script(1))
+    assert start(**own_script(2, restarts=1)) == ALL
+    assert start(**own_script(1, restarts=1)) == REST
+
+
+def test_a_subclass_with_its_own_train_is_given_the_checkpoint(program):
+    start = program(
+        TRAINER,
+        "class Own(transformers.Trainer):",
+        "    train = transformers.Trainer.train.__wrapped__",
+        "transformers.Trainer = Own",
+        "stock()",
+    )
+    start(stop=3, **slurm(1))
+    assert start(**slurm(1, restarts=1)) == REST
 
 
 def test_a_program_that_loads_its_weights_makes_the_remaining_steps(program):
@@ -196,20 +328,10 @@ def test_a_program_that_loads_its_weights_makes_the_remaining_steps(program):
     assert start(**pbs(1, restarts=1)) == REST
 
 
-def test_slurm_follows_the_link_also_with_other_hyperparameters(program):
-    start = program(
-        LIGHTNING, "job = int(os.environ['SLURM_JOB_ID'])", "fit(Model(job), steps=4 + job)"
-    )
-    start(stop=3, **slurm(1))
-    assert start(**slurm(2)) == REST
-
-
-def test_to_delete_the_link_starts_afresh(program, tmp_path):
-    start = program(LIGHTNING, "fit(Model())")
-    start(stop=4, **slurm(1))
-    (tmp_path / "hpc_ckpt_1.ckpt").unlink()
-    assert start(stop=3, **slurm(2)) == [1, 2, 3]
-    assert start(**slurm(3)) == REST
+def test_a_requeue_continues_with_other_hyperparameters_and_a_raised_limit(program):
+    start = program(LIGHTNING, "fit(Model(float(sys.argv[1])), steps=int(sys.argv[1]))")
+    start("5", stop=3, **slurm(1))
+    assert start("6", **slurm(1, restarts=1)) == REST
 
 
 def test_another_command_resumes_by_ckpt_path_hpc_and_the_link_ends_with_the_fit(program, tmp_path):
@@ -222,10 +344,12 @@ def test_another_command_resumes_by_ckpt_path_hpc_and_the_link_ends_with_the_fit
     assert not names(tmp_path, "*hpc*")
 
 
-def test_a_stock_script_with_another_learning_rate_begins_anew(program):
-    start = program(TRAINER, "stock(learning_rate=float(os.environ['RATE']))")
-    start(stop=3, RATE=0.1, **slurm(1))
-    assert start(RATE=0.2, **slurm(2)) == ALL
+@pytest.mark.parametrize("asked", ["False", "True", "get_last_checkpoint('out')"])
+def test_a_requeue_resumes_its_own_work_whatever_default_the_script_passes(program, asked):
+    start = program(TRAINER, f"make().train({asked} if sys.argv[1:] else None)")
+    start(stop=3, **slurm(1))
+    start(stop=5, **slurm(2))
+    assert start("--again", **slurm(1, restarts=1)) == REST
 
 
 @pytest.mark.parametrize("asked, steps", [("false", ALL), ('"out/checkpoint-2"', [3, *REST])])

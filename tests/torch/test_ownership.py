@@ -48,25 +48,27 @@ def column(starts, key):
 
 
 def leftovers(start):
-    return [name for name in start["files"] if "_hpcai" in name or "hpc_ckpt" in name]
+    """Return the links, and the records without a final state. The job's end deletes the others."""
+    finals = tuple(
+        name.removesuffix(".final") for name in start["files"] if name.endswith(".final")
+    )
+    names = [name for name in start["files"] if not name.startswith(finals)]
+    return [name for name in names if "_hpcai" in name or "hpc_ckpt" in name]
 
 
 @story("second_lightning_job")
 def test_a_second_lightning_job_neither_takes_nor_harms_the_first(starts):
     assert column(starts, "first") == [[0], [3], [], [0], [5]]
     assert starts[2]["tested"] == 0
-    assert (
-        "a/preempted-5.ckpt belongs to an unfinished training of train.py (job 1)"
-        in starts[3]["said"]
-    )
+    assert "a/preempted-5.ckpt, of job 1's unfinished training" in starts[3]["said"]
     assert leftovers(starts[3]) == leftovers(starts[1])
     assert not leftovers(starts[4])
 
 
 @story("same_fit_without_a_scheduler")
-def test_the_same_command_resumes_under_mpirun_until_it_has_finished(starts):
-    assert column(starts, "first") == [[0], [3], [0]]
-    assert "so it resumes from" in starts[1]["said"]
+def test_a_start_by_hand_resumes_only_if_asked_and_until_it_has_finished(starts):
+    assert column(starts, "first") == [[0], [0], [3], [0]]
+    assert "HPCAI_RESUME=auto, or pass ckpt_path=" in starts[1]["said"]
     assert "warning" not in "".join(column(starts, "said"))
 
 
@@ -76,15 +78,29 @@ def test_a_checkpoint_that_another_fit_overwrites_is_kept(starts):
 
 
 @story("other_arguments_ask_for_the_last")
-def test_a_program_that_asks_for_the_checkpoint_of_another_command_is_told(starts):
+def test_a_program_that_asks_for_the_last_checkpoint_gets_it(starts):
     assert column(starts, "first") == [[0], [2], [4], [0], [4]]
-    is_told = ["If this is another experiment" in said for said in column(starts, "said")]
-    assert is_told == [False, False, True, False, True]
 
 
 @story("ensemble")
 def test_only_the_stopped_member_of_an_ensemble_resumes(starts):
-    assert column(starts, "first") == [[0, 0], [0, 3]]
+    assert column(starts, "first") == [[0, 0], [3]]
+
+
+@story("finished_trainer")
+def test_a_finished_trainer_stays_finished_on_all_ranks(starts):
+    assert column(starts, "first") == [[0], [12]]
+    assert starts[1]["files"] == starts[0]["files"]
+
+
+@story("several_unfinished")
+def test_the_variable_is_refused_with_a_list_of_several_trainings(starts):
+    for start, names in (
+        (starts[2], ("preempted-3.ckpt", "preempted-4.ckpt")),
+        (starts[5], ("_unfinished-1/checkpoint-3", "out/checkpoint-4")),
+    ):
+        assert not start["first"]
+        assert all(name in start["ending"] for name in names)
 
 
 @story("fit_from_a_base")
@@ -99,10 +115,8 @@ def test_a_link_without_a_record_resumes_and_is_removed_at_the_end(starts):
 
 
 @story("objects_in_hyperparameters")
-def test_a_checkpoint_with_objects_loads_or_is_warned_of_at_once(starts):
-    assert column(starts, "first") == [[0], [3], [0]]
-    assert "warning" not in starts[0]["said"]
-    assert "the next start cannot load" in starts[2]["said"]
+def test_a_checkpoint_with_objects_loads(starts):
+    assert column(starts, "first") == [[0], [3]]
 
 
 @story("damaged_records")
@@ -114,7 +128,7 @@ def test_a_damaged_record_ends_all_ranks_before_a_step(starts):
 
 
 @story("resubmitted_trainer")
-def test_a_trainer_that_is_submitted_again_resumes(starts):
+def test_a_trainer_that_is_submitted_again_resumes_if_asked(starts):
     assert column(starts, "first") == [[0], [7]]
     assert not leftovers(starts[1])
 
@@ -123,7 +137,7 @@ def test_a_trainer_that_is_submitted_again_resumes(starts):
 def test_trainers_take_turns_in_one_directory_and_the_advice_works(starts):
     assert column(starts, "first") == [[0], [0], [7], [4]]
     assert "out/_unfinished-1/checkpoint-7" in starts[1]["files"]
-    assert "resume_from_checkpoint='out/_unfinished-2/checkpoint-4'" in starts[2]["said"]
+    assert "out/_unfinished-1/checkpoint-7'" in starts[1]["said"]
     # Its state names the best checkpoint by its place in output_dir, which must not be another's.
     assert "out/_unfinished-2/checkpoint-4" not in starts[3]["files"]
 
@@ -147,7 +161,7 @@ def test_a_checkpoint_that_the_command_names_stays_in_its_place(starts):
 @story("trainer_milestones")
 def test_preemptions_displace_no_checkpoint_of_the_program(starts):
     assert column(starts, "first") == [[0], [4], [5], [10]]
-    kept = {Path(name).name for name in starts[-1]["files"] if Path(name).parent.name == "out"}
+    kept = {path.name for path in map(Path, starts[-1]["files"]) if path.match("out/checkpoint-*")}
     assert kept == {f"checkpoint-{step}" for step in (3, 6, 9, 12)}
 
 

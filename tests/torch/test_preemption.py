@@ -199,15 +199,15 @@ def test_under_pbs_lightning_needs_no_line_to_resume(tmp_path, submit):
     assert (tmp_path / "validated").read_text().split() == list("0123")
 
 
-def test_a_program_that_does_not_resume_is_requeued_only_once(tmp_path, submit):
+def test_a_bare_trainer_resumes_in_each_requeue(tmp_path, submit):
     (tmp_path / "signal-1").touch()
     (tmp_path / "signal-2").touch()
     job = submit(ExpiringPbsJob, program_of("trainer"), tmp_path, "nothing")
     job.start_again()
-    assert job.process.wait(150) == 2
-    assert job.log().count("requeued as job") == 1
-    assert "but this training begins at step 0" in job.log()
-    assert "expected the program to resume" in job.log()
+    job.start_again()
+    assert job.has_succeeded(), job.log()
+    assert (tmp_path / "validated").read_text().split() == list("0123")
+    assert not list(tmp_path.glob("_hpcai*"))
 
 
 def test_the_import_alone_saves_and_resumes(tmp_path):

@@ -175,8 +175,15 @@ def folder_with(path, states, **options):
         "save_total_limit": None,
         "save_only_model": False,
         "save_strategy": "steps",
+        "max_steps": 9,
     } | options
-    return TrainerFolder(types.SimpleNamespace(output_dir=path, **rank, **options))
+    trainer = types.SimpleNamespace(
+        args=types.SimpleNamespace(output_dir=path, **rank, **options),
+        model=types.SimpleNamespace(parameters=list),
+        train_dataset=None,
+        state=types.SimpleNamespace(best_model_checkpoint=None),
+    )
+    return TrainerFolder(trainer)
 
 
 def test_a_resume_passes_over_checkpoints_without_a_whole_state(tmp_path):
@@ -195,7 +202,7 @@ def test_a_half_written_checkpoint_that_nothing_can_replace_is_refused_and_kept(
     with pytest.raises(UsageError, match="an earlier one"):
         folder_with(tmp_path / "other", {}).choose_whole(tmp_path / "checkpoint-5")
     marker.unlink()
-    assert folder.choose_whole(True) is True
+    assert folder.choose_whole(True) == str(tmp_path / "checkpoint-5")
 
 
 def write_marked(checkpoint):
@@ -238,7 +245,7 @@ DAMAGES = {
 def test_a_marked_checkpoint_is_resumed_only_with_all_files_of_trainer(tmp_path, name, damage):
     folder = folder_with(tmp_path, {3: "{}", 5: None})
     write_marked(tmp_path / "checkpoint-5")
-    assert folder.choose_whole(True) is True
+    assert folder.choose_whole(True) == str(tmp_path / "checkpoint-5")
     DAMAGES[damage](tmp_path / "checkpoint-5" / name)
     assert folder.choose_whole(True) == str(tmp_path / "checkpoint-3")
 
@@ -266,7 +273,7 @@ def test_a_marked_checkpoint_needs_the_files_of_the_one_before(tmp_path, before,
     saved_by_a_preempted_start(tmp_path, 3)
     write_marked(tmp_path / "checkpoint-5")
     (tmp_path / "checkpoint-5" / now.split()[0]).write_text("{" if "cut" in now else "{}")
-    assert folder.choose_whole(True) == (is_kept or str(tmp_path / "checkpoint-3"))
+    assert folder.choose_whole(True) == str(tmp_path / f"checkpoint-{5 if is_kept else 3}")
     assert (tmp_path / "_half-written-checkpoint-5").exists() != is_kept
 
 
@@ -275,7 +282,7 @@ def test_a_file_that_was_added_to_the_one_before_is_not_missed(tmp_path):
     saved_by_a_preempted_start(tmp_path, 3)
     (tmp_path / "checkpoint-3/results.json").write_text("{}")
     write_marked(tmp_path / "checkpoint-5")
-    assert folder.choose_whole(True) is True
+    assert folder.choose_whole(True) == str(tmp_path / "checkpoint-5")
 
 
 def test_a_checkpoint_that_cannot_be_listed_is_recorded(tmp_path, monkeypatch):
@@ -285,6 +292,7 @@ def test_a_checkpoint_that_cannot_be_listed_is_recorded(tmp_path, monkeypatch):
     folder_with(tmp_path, {3: "{}"})
     monkeypatch.setattr(Path, "rglob", fail)
     saved_by_a_preempted_start(tmp_path, 3)
+    monkeypatch.setenv("HPCAI_RESUME", "auto")
     assert folder_with(tmp_path, {}).own_checkpoint() == str(tmp_path / "checkpoint-3")
 
 
@@ -308,23 +316,21 @@ def test_a_job_that_has_left_in_on_save_is_given_that_checkpoint(tmp_path, monke
     folder_with(tmp_path, {3: "{}", 5: None})
     folder.note_saved(3)
     folder.begin_writing(5)
+    monkeypatch.setenv("HPCAI_RESTARTS", "1")
     assert folder.own_checkpoint() == str(tmp_path / "checkpoint-3")
     (tmp_path / "checkpoint-5/trainer_state.json").write_text("{}")
     assert folder.own_checkpoint() == str(tmp_path / "checkpoint-5")
     folder.finish()
 
 
-def test_a_job_whose_step_is_noted_without_a_record_is_given_its_checkpoint(tmp_path, monkeypatch):
-    folder = folder_with(tmp_path, {5: "{}", 9: "{}"})
-    (tmp_path / "_hpcai-job.json").write_text(json.dumps({f"{tmp_path}/first": 5}))
-    monkeypatch.setenv("HPCAI_JOB_FILE", f"{tmp_path}/second")
-    assert folder.own_checkpoint() is None
-    monkeypatch.setenv("HPCAI_JOB_FILE", f"{tmp_path}/first")
-    folder.choose_whole(folder.own_checkpoint())
-    folder.begin(5)
+def test_each_job_whose_step_is_noted_without_a_record_resumes(tmp_path, monkeypatch):
+    folder_with(tmp_path, {5: "{}", 9: "{}"})
+    steps = {f"{tmp_path}/first": 5, f"{tmp_path}/second": 9}
+    (tmp_path / "_hpcai-job.json").write_text(json.dumps(steps))
+    for job_file, step in steps.items():
+        monkeypatch.setenv("HPCAI_JOB_FILE", job_file)
+        assert folder_with(tmp_path, {}).choose_whole(None) == str(tmp_path / f"checkpoint-{step}")
     assert not (tmp_path / "_hpcai-job.json").exists()
-    assert folder.own_checkpoint() == str(tmp_path / "checkpoint-5")
-    folder.finish()
 
 
 @pytest.mark.parametrize("max_steps, stays", [(9, False), (5, True)])

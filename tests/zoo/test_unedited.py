@@ -97,7 +97,7 @@ def test_chemprop(slurm, tmp_path: Path, output: str) -> None:
     saved = re.findall(r"preempted: saved \S+ after step (\d+)", log)
     print("saved and resumed after the steps", saved)
     assert len(set(saved)) == REQUEUES
-    assert re.findall(r"so it resumes from \S+ after step (\d+)", log) == saved
+    assert re.findall(r"this training resumes from \S+ after step (\d+)", log) == saved
     assert "`max_epochs=400` reached" in log
     assert "Best model saved" in log
     assert not [*folder.glob("_hpcai*"), *folder.glob("hpc_ckpt*")]

@@ -100,8 +100,8 @@ def continued_work(
     if len(unfinished) > 1:
         raise UsageError(
             f"{VARIABLE}=auto expected one unfinished training, got {len(unfinished)}: "
-            f"{', '.join(map(str, unfinished))}. Name the checkpoint to continue in the program, "
-            "or move the others away"
+            f"{', '.join(map(str, unfinished))}. Unset it and name the checkpoint to continue in "
+            "the program, or move the others away"
         )
     lineage = earlier[(unfinished or list(earlier))[-1]].lineage
     stages = {key: work for key, work in earlier.items() if work.lineage == lineage}
@@ -139,6 +139,8 @@ def _same_stage(
     # Settings may hold a start's own id, or the user has raised a limit. But a program may skip its
     # finished stages, so only the user's word gives a finished one to other settings.
     for key, work in list(stages.items())[:1]:
-        if work.number == start.number and (may_extend or not work.is_finished):
+        # With a lower limit, the program loads its weights and counts the remaining steps itself.
+        is_open = not work.is_finished and start.limit >= work.limit
+        if work.number == start.number and (may_extend or is_open):
             return key
     return None

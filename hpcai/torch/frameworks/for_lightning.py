@@ -7,36 +7,33 @@ the time estimate, the nodes and the warnings.
 
 from __future__ import annotations
 
+import csv
 import functools
 import importlib
 import inspect
 import operator
 import signal
 import sys
+import types
 from collections.abc import Callable
 from typing import Any
 
 from hpcai.common import environment, patches
-from hpcai.common.batch_job import batch_job
 from hpcai.common.importing import after_import
-from hpcai.run.queue import ownership, signals, site_signals
+from hpcai.run.queue import signals, site_signals
 from hpcai.torch.backend import start
 from hpcai.torch.data import StatefulDataLoader
 from hpcai.torch.frameworks import (
     lightning_files,
     lightning_nodes,
+    lightning_resume,
     lightning_state,
     lightning_warnings,
 )
 from hpcai.torch.frameworks.lightning_loaders import PlainLoaders, loaders_of
 from hpcai.torch.frameworks.lightning_pace import EpochPace
-from hpcai.torch.frameworks.lightning_resume import FitOwnership, hiding_claimed_links
 from hpcai.torch.frameworks.lightning_warnings import HOW_TO_RESUME
-from hpcai.torch.frameworks.preemption import (
-    ALLOW_CLASSES_ADVICE,
-    WatchedTraining,
-    warn_unless_loadable,
-)
+from hpcai.torch.frameworks.preemption import WatchedTraining
 
 MEMBERS = (
     "strategy.root_device",
@@ -60,7 +57,6 @@ def install(module: Any) -> None:
 
     `module` is that of the Trainer, in the package lightning or pytorch_lightning.
     """
-    ownership.this_command()
     package = module.__name__.removesuffix(".trainer.trainer")
     patches.apply(
         f"preemption of {package}",
@@ -70,7 +66,9 @@ def install(module: Any) -> None:
         on_advance_end=_calling_back,
         _atomic_save=lightning_files.renaming,
         __iter__=_noting_starts,
-        _parse_ckpt_path=hiding_claimed_links,
+        # Where it detects Slurm, Lightning loads the newest hpc_ckpt_N.ckpt, of whichever job.
+        SLURMEnvironment=lambda _: types.SimpleNamespace(detect=lambda: False),
+        _check_log_dir_exists=_keeping_metrics,
         _restore_modules_and_callbacks=_choosing,
     )
     if start.trainer_defaults:
@@ -119,9 +117,21 @@ def _let_cli_start_again(trainer: Any, call: _FitCall) -> None:
     """Let LightningCLI replace the config.yaml of the training that it continues."""
     for callback in trainer.callbacks:
         if lightning_state.is_a(callback, "SaveConfigCallback"):
-            is_restart = batch_job().restarts or call.ckpt_path in ("last", "hpc")
-            if is_restart or call.ownership.has_unfinished_training():
-                callback.overwrite = True
+            callback.overwrite |= lightning_resume.is_restart() or call.ckpt_path in ("last", "hpc")
+
+
+def _keeping_metrics(delete: Callable[[Any], None]) -> Callable[[Any], None]:
+    """Let a CSVLogger of a restart append to its metrics.csv, which Lightning would delete."""
+
+    @functools.wraps(delete)
+    def keep_or_delete(writer: Any) -> None:
+        if lightning_resume.is_restart() and writer._fs.isfile(writer.metrics_file_path):
+            with writer._fs.open(writer.metrics_file_path, "r", newline="") as file:
+                writer.metrics_keys = next(csv.reader(file), [])
+        else:
+            delete(writer)
+
+    return keep_or_delete
 
 
 def _choosing(restore: Callable[..., None]) -> Callable[..., None]:
@@ -148,11 +158,13 @@ def _watching(run_stage: Callable[..., Any]) -> Callable[..., Any]:
         if trainer.state.fn != "fit" or id(trainer) not in _calls:
             return run_stage(trainer)
         call = _calls[id(trainer)]
-        with call.ownership.recording(), _Fit(trainer, call):
-            result = run_stage(trainer)
+        with _Fit(trainer, call) as training, call.ownership.recording(training):
+            if call.ownership.is_finished:
+                call.ownership.repeat_end()
+            else:
+                run_stage(trainer)
         lightning_files.finished_folders.add(str(trainer.default_root_dir))
-        trainer.strategy.barrier()  # until the links are gone, `trainer.test` could load one
-        return result
+        return None
 
     return run_and_watch
 
@@ -200,9 +212,7 @@ class _FitCall:
     def __init__(self, trainer: Any, given: inspect.BoundArguments):
         self.ckpt_path = given.arguments.get("ckpt_path")
         self.weights_only = given.arguments.get("weights_only")
-        # Before version 2.6, Lightning had no such argument, and loaded any class.
-        self.restricts_classes = "weights_only" in given.signature.parameters
-        self.ownership = FitOwnership(trainer, self.ckpt_path)
+        self.ownership = lightning_resume.FitOwnership(trainer, self.ckpt_path, bool(_calls))
         self.warnings: list[str] = []
         self.pace = EpochPace()
         self.plain = PlainLoaders(trainer.fit_loop)
@@ -218,6 +228,7 @@ class _FitCall:
             checkpoint[CHECKPOINT_KEY] = self.to_save
 
     def take_state(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
+        self.ownership.metrics = checkpoint.get(lightning_resume.METRICS_KEY, {})
         if CHECKPOINT_KEY in checkpoint and lightning_state.is_supported(trainer):
             self.loaded = checkpoint[CHECKPOINT_KEY]
             self.pace.validation_s, self.pace.epoch_end_s = self.loaded["pace"]
@@ -336,28 +347,14 @@ class _Fit(WatchedTraining):
         if self._lightning_requeues():  # it saves, and has Slurm end and requeue the job
             self.is_leaving = False
             signals.forget_recorded()
+            connector = self._trainer._checkpoint_connector
             self._handler(self._signal, None)
+            call.ownership.note(self._step, connector._hpc_resume_path)  # also a directory
         else:
-            path, needs_link = lightning_files.save(self._trainer)
-            call.ownership.note_preemption(path, needs_link)
-            if self._trainer.is_global_zero:
-                self._warn_of_next_start(path)
+            path = lightning_files.save(self._trainer)
+            call.ownership.note_preemption(path)
             self.leave(self._step, path)
         call.to_save = None
-
-    def _warn_of_next_start(self, path: str) -> None:
-        """Say now, and not after the next wait in the queue, what could keep it from resuming."""
-        call = self._call
-        owner = call.ownership.owner
-        is_trusted = call.weights_only is None and owner is not None and owner.vouches_for(path)
-        if call.restricts_classes and call.weights_only is not False and not is_trusted:
-            warn_unless_loadable(path, f"give fit weights_only=False, or {ALLOW_CLASSES_ADVICE}")
-        if call.ckpt_path is not None or owner is None:
-            return
-        if not owner.is_identified:
-            self.warn(lightning_warnings.UNIDENTIFIED_FIT_WARNING.format(path=path))
-        elif batch_job().id and not environment.value_of("JOB_FILE"):
-            self.warn(lightning_warnings.SAME_COMMAND_WARNING.format(path=path))
 
 
 def _requeue_signal(trainer: Any) -> signal.Signals:

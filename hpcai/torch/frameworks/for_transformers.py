@@ -8,24 +8,21 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import json
 import operator
 import sys
 import traceback
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import torch
 import transformers
 
 from hpcai.common import patches
-from hpcai.run.queue import ownership
-from hpcai.torch.backend import backends
 from hpcai.torch.frameworks import trainer_resume
-from hpcai.torch.frameworks.preemption import (
-    ALLOW_CLASSES_ADVICE,
-    WatchedTraining,
-    warn_unless_loadable,
-)
+from hpcai.torch.frameworks.preemption import WatchedTraining
+from hpcai.torch.frameworks.trainer_checkpoints import STATE
 from hpcai.torch.frameworks.trainer_folder import TrainerFolder
 from hpcai.torch.frameworks.trainer_resume import EpochCallback, TrainerCallback
 
@@ -46,10 +43,16 @@ UNSAVED_STATE_REASON = (
     "and load it in on_train_begin; an ExportableState lists it under 'attributes'"
 )
 
+OUTPUT = "train_output.json"
+"""The file of a final state that holds what `train` has returned."""
+
+
+class _AlreadyFinished(Exception):
+    """Ends `train` when it has loaded a final state. Trainer would make at least one step."""
+
 
 def install(module: Any) -> None:
     """Add the callbacks to each Trainer that is made from now on."""
-    ownership.this_command()
     is_patched = patches.apply(
         "preemption of transformers",
         DEFAULT_CALLBACKS=lambda callbacks: operator.iadd(callbacks, [RequeueCallback]),
@@ -65,14 +68,22 @@ def _watching(train: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap `Trainer.train`, since a callback is given neither the Trainer nor the checkpoint."""
 
     @functools.wraps(train)
-    def watched(self: Any, resume_from_checkpoint: Any = ..., *args: Any, **kwargs: Any) -> Any:
-        folder = TrainerFolder(self.args, self.model)
-        is_given = resume_from_checkpoint is not ...
-        checkpoint = folder.choose_whole(resume_from_checkpoint if is_given else None, is_given)
+    def watched(self: Any, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
+        trial = args[0] if args else kwargs.get("trial")
+        folder = TrainerFolder(self, is_trial=trial is not None)
+        checkpoint = folder.choose_whole(resume_from_checkpoint)
         callback = PreemptionCallback(self, folder, checkpoint)
         self.add_callback(callback)
         try:
-            return train(self, checkpoint, *args, **kwargs)
+            output = train(self, checkpoint, *args, **kwargs)
+            callback.finish(output)
+            return output
+        except _AlreadyFinished:
+            from transformers.trainer_utils import TrainOutput
+
+            self.is_in_train = False
+            callback.finish()
+            return TrainOutput(*json.loads(Path(checkpoint, OUTPUT).read_bytes()))
         except BaseException as error:
             folder.abandon(error)
             callback.close(error)
@@ -84,41 +95,52 @@ def _watching(train: Callable[..., Any]) -> Callable[..., Any]:
     return watched
 
 
-class RequeueCallback(TrainerCallback):
-    """At a restart it sets `args.resume_from_checkpoint`, which stock scripts pass on."""
+def _write_final_state(trainer: Any, folder: str, output: Any) -> None:
+    """Write what a finished `train` has left, as a checkpoint that Trainer loads. Collective."""
+    trainer.save_model(folder, _internal_call=True)
+    if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:  # they load the model from these
+        trainer._save_optimizer_and_scheduler(folder)
+    if trainer.args.should_save:
+        trainer.state.save_to_json(f"{folder}/{STATE}")
+        Path(folder, OUTPUT).write_text(json.dumps(output))
 
-    _replaced: tuple[Any, ...] = ()
+
+def _calling_trainer() -> Any:
+    """Return the Trainer that is calling a callback, which is not given it; or None."""
+    callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(sys._getframe()))
+    return next((one for one in callers if hasattr(one, "callback_handler")), None)
+
+
+class RequeueCallback(TrainerCallback):
+    """Serves a subclass whose `train` does not call Trainer's."""
+
+    _has_named = False
     _added: PreemptionCallback | None = None
 
     def on_init_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Name the last checkpoint of this command's unfinished training, if it has one."""
-        if checkpoint := TrainerFolder(args).own_checkpoint():
-            self._replaced = (args.resume_from_checkpoint,)
-            args.resume_from_checkpoint = checkpoint
-            if args.process_index == 0:
-                backends.say(
-                    "this command has an unfinished training, so hpcai has set "
-                    f"args.resume_from_checkpoint to {checkpoint}. If your program passes that to "
-                    "trainer.train(), it resumes there. To start afresh instead, move that "
-                    "checkpoint away"
-                )
+        """At a restart set `args.resume_from_checkpoint`, which stock scripts pass on."""
+        trainer = _calling_trainer()
+        # The last of these classes is Trainer itself.
+        is_overridden = sum("train" in vars(kind) for kind in type(trainer).__mro__) > 1
+        if is_overridden and args.resume_from_checkpoint is None:
+            args.resume_from_checkpoint = TrainerFolder(trainer).own_checkpoint()
+            self._has_named = True
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        """Watch a subclass too whose `train` does not call Trainer's."""
-        callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(sys._getframe()))
-        trainer = next((one for one in callers if hasattr(one, "callback_handler")), None)
+        """Watch the training, unless Trainer's `train` does."""
+        trainer = _calling_trainer()
         callbacks = trainer.callback_handler.callbacks if trainer else []
         if self in callbacks and not any(isinstance(one, PreemptionCallback) for one in callbacks):
-            self._added = PreemptionCallback(trainer, TrainerFolder(args, given.get("model")))
+            self._added = PreemptionCallback(trainer, TrainerFolder(trainer))
             callbacks.append(self._added)  # the handler's running loop reaches it
+        if self._has_named:  # the next training may have the same arguments
+            args.resume_from_checkpoint = None
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Take the name back, since the next training may have the same arguments."""
+        """End the watch."""
         if self._added:
+            self._added.finish()
             self._added.close()
-        if self._replaced:
-            (args.resume_from_checkpoint,) = self._replaced
-        self._replaced = ()
 
 
 class PreemptionCallback(TrainerCallback):
@@ -131,7 +153,7 @@ class PreemptionCallback(TrainerCallback):
     _training: WatchedTraining
 
     def __init__(self, trainer: Any, folder: TrainerFolder, checkpoint: Any = None) -> None:
-        self._resumed_path = None if checkpoint is True else checkpoint
+        self._resumed_path = checkpoint
         self._trainer = trainer
         self._folder = folder
         self._undo = contextlib.ExitStack()
@@ -166,6 +188,8 @@ class PreemptionCallback(TrainerCallback):
             WatchedTraining(args.world_size, args.device, str(args.output_dir), step, HOW_TO_RESUME)
         )
         self._training.answer_signals()
+        if self._folder.is_finished:
+            raise _AlreadyFinished
         self._training.note_weights(str(getattr(given["model"], "name_or_path", "")))
         self._unsaved = trainer_resume.unsaved_state(self._trainer)
         if args.ignore_data_skip or not getattr(loader, "in_order", True):
@@ -213,20 +237,18 @@ class PreemptionCallback(TrainerCallback):
         if self._has_asked or self._has_raised_limit:
             self._restore_arguments(args, step)
         is_leaving = self._has_asked and not control.should_training_stop
-        self._folder.note_saved(step, is_leaving, self._is_extra)
+        self._folder.note_saved(step, is_leaving, self._is_extra, self._training.is_whole)
         self._folder.end_writing()
-        if is_leaving and args.process_index == 0:
-            for name in ("optimizer.pt", "scheduler.pt"):
-                warn_unless_loadable(self._folder.checkpoint(step) / name, ALLOW_CLASSES_ADVICE)
         if is_leaving:
             self._training.leave(step, str(self._folder.checkpoint(step)))
             self._has_asked = self._is_extra = False
 
-    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Remove hpcai's files from output_dir."""
+    def finish(self, output: Any = None) -> None:
+        """End the record. In a batch job keep the final state, with what `train` has returned."""
         self._undo_arguments.close()
-        self._folder.prune_extras(state.best_model_checkpoint)
-        self._folder.finish()
+        path = self._folder.final_state
+        write = functools.partial(_write_final_state, self._trainer, path, output)
+        self._folder.finish(bool(path) and self._training.keep_final_state(write))
 
     def _keep_order(self) -> None:
         handler = self._trainer.callback_handler

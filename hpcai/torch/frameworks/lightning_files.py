@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import itertools
 import os
 import shutil
 import uuid
@@ -45,11 +44,8 @@ def renaming(write: Callable[..., None]) -> Callable[..., None]:
     return write_and_rename
 
 
-def save(trainer: Any) -> tuple[str, bool]:
-    """Write a checkpoint, and wait for all writers and loggers. Collective.
-
-    Returns: its path, and whether the root folder needs a link to it.
-    """
+def save(trainer: Any) -> str:
+    """Write a checkpoint, wait for all writers and loggers, and return its path. Collective."""
     keepers = [one for one in trainer.checkpoint_callbacks if getattr(one, "save_last", None)]
     full_keepers = [keeper for keeper in keepers if not keeper.save_weights_only]
     if keepers:
@@ -59,30 +55,27 @@ def save(trainer: Any) -> tuple[str, bool]:
         path = trainer.strategy.broadcast(_unused_path(folder, trainer.global_step))
         trainer.save_checkpoint(path, weights_only=False)
 
-    # Under Slurm, a `fit` without a ckpt_path takes the newest hpc_ckpt_N.ckpt of the root folder.
-    # So would an earlier `fit` with the same folder, whose checkpoint this is not.
+    # A remote root has no record, so a requeue takes its newest hpc_ckpt_N.ckpt. So would an
+    # earlier `fit` with the same folder, whose checkpoint this is not.
     root = str(trainer.default_root_dir)
-    environment = trainer._accelerator_connector.cluster_environment
-    may_expect_link = not full_keepers or getattr(environment, "auto_requeue", False)
-    needs_link = may_expect_link and root not in finished_folders
-    is_remote = "://" in root or "://" in path
-    if needs_link and is_remote:
+    if "://" in root + path and root not in finished_folders:
         copy = trainer._checkpoint_connector.hpc_save_path(root)
         trainer.save_checkpoint(copy, weights_only=False)
     trainer.strategy.checkpoint_io.teardown()  # waits for asynchronous writes
     trainer.strategy.barrier()
     for logger in trainer.loggers:
         logger.finalize("finished")  # as before Lightning's own requeue
-    return path, needs_link and not is_remote
+    return path
 
 
 def _unused_path(folder: str, step: int) -> str:
     """Return a name for a preemption's checkpoint. Another job may have stopped at that step."""
-    names = (f"preempted-{step}-v{version}.ckpt" for version in itertools.count(1))
-    paths = (
-        os.path.join(folder, name) for name in itertools.chain([f"preempted-{step}.ckpt"], names)
-    )
-    return next(itertools.filterfalse(os.path.lexists, paths))
+    path = os.path.join(folder, f"preempted-{step}.ckpt")
+    version = 0
+    while os.path.lexists(path):
+        version += 1
+        path = os.path.join(folder, f"preempted-{step}-v{version}.ckpt")
+    return path
 
 
 def _save_last(trainer: Any, keeper: Any) -> str:

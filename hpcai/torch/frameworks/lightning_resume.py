@@ -1,64 +1,38 @@
 """Which checkpoint a `fit` of Lightning resumes from. See run/queue/ownership.py.
 
 Under Slurm, Lightning takes the newest hpc_ckpt_N.ckpt of its root folder, whichever job has made
-it. So it does not get to see the links that a record claims: the record decides instead.
+it. So it does not get to see these files: the records decide instead.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import json
 import os
-from collections.abc import Callable, Iterator
+import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from torch.nn.parameter import is_lazy
-
-from hpcai.common import files, log
+from hpcai.common import files, job_record_migration
 from hpcai.common.batch_job import batch_job
+from hpcai.common.job_record import TrainingRecord
 from hpcai.errors import UsageError
-from hpcai.run.queue import ownership
+from hpcai.run.queue import continuation, ownership
 from hpcai.run.queue.ownership import Ownership
-from hpcai.run.queue.requeue import without_time
 from hpcai.torch.backend import backends
-from hpcai.torch.frameworks import lightning_files
-from hpcai.torch.frameworks.lightning_state import is_a
-from hpcai.torch.frameworks.preemption import announce_resume, trains_alone, warn_of_takeover
+from hpcai.torch.frameworks import lightning_files, preemption
 
 LINKS = "hpc_ckpt_*.ckpt"
 
-
-def hiding_claimed_links(parse: Callable[..., Any]) -> Callable[..., Any]:
-    """Keep `fit`, `test` and `predict` from loading a link that the program has not asked for."""
-
-    @functools.wraps(parse)
-    def parse_and_hide(
-        connector: Any, state_fn: Any, ckpt_path: Any, model_provided: bool, model_connected: bool
-    ) -> Any:
-        given = (model_provided, model_connected)
-        found = parse(connector, state_fn, ckpt_path, *given)
-        if ckpt_path is not None or not found or not Path(found).match(LINKS):
-            return found
-        records = ownership.records_in(Path(found).parent).values()
-        if not any(Path(found).name in record.links for record in records):
-            return found
-        # What Lightning does without a link.
-        callbacks = connector.trainer.callbacks
-        if state_fn == "fit" and any(is_a(one, "OnExceptionCheckpoint") for one in callbacks):
-            return parse(connector, state_fn, "last", *given)
-        return None if model_provided else parse(connector, state_fn, "best", *given)
-
-    return parse_and_hide
+METRICS_KEY = "hpcai_metrics"
+"""Where a final state has `trainer.callback_metrics`."""
 
 
-def _plain_values(value: Any) -> Any:
-    """Return the numbers and strings in hyperparameters. An object's repr may hold its address."""
-    if isinstance(value, dict):
-        return sorted((str(key), _plain_values(value[key])) for key in value if type(key) is str)
-    if isinstance(value, (list, tuple)):
-        return [_plain_values(entry) for entry in value]
-    return value if isinstance(value, (int, float, str)) else None
+def is_restart() -> bool:
+    """Return whether this start is a requeue, or HPCAI_RESUME asks it to continue."""
+    return bool(batch_job().restarts) or continuation.is_asked_by_variable()
 
 
 class FitOwnership:
@@ -69,185 +43,168 @@ class FitOwnership:
         owner: on rank 0, once the checkpoint is chosen; None if this `fit` can have no record.
         is_trusted: whether a training of this user has written the checkpoint that it resumes.
         is_chosen_by_record: whether that is this training's own, from an earlier start.
+        is_finished: whether that start has finished it, so that it makes no step.
+        final_state: where it is to leave its state for a requeue, if anywhere.
+        metrics: the `callback_metrics` of the final state that it has loaded.
     """
 
-    def __init__(self, trainer: Any, ckpt_path: Any) -> None:
+    def __init__(self, trainer: Any, ckpt_path: Any, is_nested: bool) -> None:
+        """`is_nested`: whether another `fit` calls this one, whose resume would not repeat it."""
         self._trainer = trainer
         self._asked = ckpt_path
+        self._is_nested = is_nested
         self._root = str(trainer.default_root_dir)
         self.directory = getattr(trainer.checkpoint_callback, "dirpath", None)
-        self._resumed: dict[str, Any] = {}
-        self._is_recording = False
         self.owner: Ownership | None = None
         self.is_trusted = False
         self.is_chosen_by_record = False
+        self.is_finished = False
+        self.final_state: str | None = None
+        self.metrics: dict[str, Any] = {}
 
     def choose(self, found: Any) -> Any:
         """Return the checkpoint to resume, in place of the one that Lightning found. Collective.
 
-        Raises: UsageError on all ranks, if a record is damaged or cannot be changed.
+        Raises: UsageError on all ranks, if the start is refused, or a record is damaged.
         """
         trainer = self._trainer
         # Tuner calls `fit` too, and leaves it before the first step.
-        is_trial = trainer.fast_dev_run or any(
-            getattr(callback, "_early_exit", False) for callback in trainer.callbacks
-        )
-        if is_trial or "://" in self._root or trains_alone(trainer.world_size):
+        is_tuning = any(getattr(callback, "_early_exit", False) for callback in trainer.callbacks)
+        if trainer.fast_dev_run or is_tuning or self._is_nested:
             return found
-        chosen = None
-        is_trusted = False
-        problem = ""
+        if "://" in self._root or preemption.trains_alone(trainer.world_size):  # no record
+            link = trainer._checkpoint_connector._hpc_resume_path
+            return found or (link if is_restart() else None)
+        answer: Any = None
         if trainer.is_global_zero:
             try:
                 owner = self.owner = self._read_records()
-                chosen = self._choose(owner, found)
-                is_trusted = owner.vouches_for(os.path.realpath(chosen or found or ""))
+                own = self._choose(owner, found)
+                is_trusted = owner.vouches_for(os.path.realpath(own or found or ""))
+                answer = (own, is_trusted, owner.record.is_finished, owner.final_state)
             except (UsageError, OSError) as error:
-                problem = str(error)
-        answer = trainer.strategy.broadcast((chosen, is_trusted, problem))
-        chosen, self.is_trusted, problem = answer
-        if problem:
-            raise UsageError(problem)
-        self.is_chosen_by_record = chosen is not None
-        return chosen or found
-
-    def has_unfinished_training(self) -> bool:
-        """Return whether this `fit` will probably resume by its record. Not collective."""
-        with contextlib.suppress(UsageError):  # `choose` reports it, on all ranks
-            # The model may not be built yet, so its plan and settings cannot be compared.
-            return bool(Ownership(Path(self._root), self.directory).checkpoint)
-        return False
+                answer = str(error)
+        answer = trainer.strategy.broadcast(answer)
+        if isinstance(answer, str):
+            raise UsageError(answer)
+        own, self.is_trusted, self.is_finished, self.final_state = answer
+        self.is_chosen_by_record = own is not None
+        return own or found
 
     def _read_records(self) -> Ownership:
         """Return the records, once the model is built."""
         trainer = self._trainer
         module = trainer.lightning_module
+        # A Trainer that has run before has the logger's directory, which is new at each start.
+        directory = re.sub(r"version_\d+", "", self.directory or "")
         # FSDP and DeepSpeed have sharded the model by now, so its shapes depend on the ranks.
         parameters = () if trainer.strategy.restore_checkpoint_after_setup else module.parameters()
-        shapes = [tuple(one.shape) for one in parameters if not is_lazy(one)]
+        samples = getattr(trainer.fit_loop._data_source.instance, "dataset", None)
         settings = [getattr(one, "hparams", None) for one in (module, trainer.datamodule)]
-        plan = (trainer.max_steps, trainer.max_epochs, shapes)
-        return Ownership(Path(self._root), self.directory, plan, _plain_values(settings))
+        # Only numbers and strings, since an object's repr may hold its address.
+        values = json.dumps(settings, skipkeys=True, default=lambda _: None)
+        stage = (directory, values, preemption.outline(parameters, samples))
+        limit = trainer.max_steps if trainer.max_steps > 0 else trainer.max_epochs
+        ownership.follow_job(self._root)
+        owner = Ownership(self._root, (stage, limit), limit)
+        for path, record in owner.others.items():
+            if record.stage == job_record_migration.stage_in(owner.relative(directory or ".")):
+                owner.others[path] = record._replace(stage=owner.start.stage)
+        # Without hpcai's record, nothing tells whose these are. As in Lightning, a requeue counts.
+        claimed = {name for record in owner.others.values() for name in record.links}
+        strays = {link.name for link in owner.folder.glob(LINKS)} - claimed
+        newest = trainer._checkpoint_connector._hpc_resume_path
+        if newest and os.path.basename(newest) in strays and not owner.start.number:
+            stray = owner.start._replace(restarts=0, process="", links=tuple(strays))
+            owner.others[owner.new_path()] = owner.pointing_at(stray, 0, os.path.realpath(newest))
+        return owner
 
     @contextlib.contextmanager
-    def recording(self) -> Iterator[None]:
-        """Record the body's checkpoints. Its regular end deletes the record and the links."""
+    def recording(self, training: preemption.WatchedTraining) -> Iterator[None]:
+        """Record the body's checkpoints, and at its regular end the final state. Collective."""
+        self._training = training
         owner = self.owner
-        if owner is None:
-            yield
-            return
-        # Outside a job no file appears before the first preemption.
-        if owner.is_in_job or owner.path.exists() or "links" in self._resumed:
-            self._begin_recording(owner)
+        if owner:
+            owner.begin()
         lightning_files.listeners.append(self._note_written)
         try:
             yield
         except BaseException as error:
-            owner.end(error)
-            owner.discard_if_empty()
+            if owner:
+                owner.end(error)
             raise
-        else:
-            self._is_recording = False  # an asynchronous write may still end
-            owner.end()
         finally:
             lightning_files.listeners.remove(self._note_written)
+        self.owner = None  # an asynchronous write may still end
+        is_kept = self.final_state and training.keep_final_state(self._write_final_state)
+        if owner:
+            if is_kept:
+                owner.finish(self._trainer.global_step)
+            owner.end()
+
+    def _write_final_state(self) -> None:
+        # Not `save_checkpoint`, whose barrier would wait for a rank that could not write.
+        trainer = self._trainer
+        checkpoint = trainer._checkpoint_connector.dump_checkpoint(False)
+        checkpoint[METRICS_KEY] = trainer.callback_metrics
+        trainer.strategy.save_checkpoint(checkpoint, self.final_state)
+        trainer.strategy.checkpoint_io.teardown()  # waits for an asynchronous write
+
+    def repeat_end(self) -> None:
+        """Leave the Trainer, which has loaded a final state, as its finished `fit` has left it."""
+        trainer = self._trainer
+        trainer.callback_metrics.update(self.metrics)
+        # Or this Trainer's next `fit` would take itself for a resume.
+        trainer.fit_loop._combined_loader_states_to_load = []
+        epoch_loop = trainer.fit_loop.epoch_loop
+        for loop in (trainer.fit_loop, epoch_loop, epoch_loop.val_loop):
+            vars(loop).update(_restarting=False, _resuming_from_checkpoint=False)
 
     def _note_written(self, path: Path, checkpoint: dict[str, Any]) -> None:
-        """Record a ModelCheckpoint's file, before Lightning deletes the one that it replaces."""
-        is_whole = "optimizer_states" in checkpoint
-        if self.owner and self._is_recording and is_whole and self._keeper_of(path):
-            self.owner.note(checkpoint["global_step"], path)
+        """Record a checkpoint's file, before Lightning deletes the one that it replaces."""
+        if "optimizer_states" in checkpoint and (self._keeper_of(path) or path.match(LINKS)):
+            self.note(checkpoint["global_step"], path)
 
-    def note_preemption(self, path: str, needs_link: bool) -> None:
-        """Record the checkpoint of a preemption, and link to it from the root folder."""
-        owner = self.owner
-        if owner is None:
-            return
-        if not self._is_recording:
-            self._begin_recording(owner)
-        owner.note(self._trainer.global_step, path, was_preempted=True)
-        while needs_link:
-            link = self._trainer._checkpoint_connector.hpc_save_path(self._root)
-            claimed = owner.record.links
-            if not owner.update(links=(*claimed, os.path.basename(link))):
-                return  # any job would take a link that no record claims
-            try:
-                os.symlink(owner.relative(path), link)
-                return
-            except FileExistsError:  # another job was preempted at the same moment
-                owner.update(links=claimed)
-            except OSError as error:
-                owner.update(links=claimed)  # or the link would seem to have been deleted
-                log.warn(f"no link to {path} was made: {error}. The same command needs none")
-                return
+    def note(self, step: int, path: str | Path, **changes: Any) -> None:
+        """Record a checkpoint, and claim it if it is one of Lightning's own requeue."""
+        if self.owner:
+            self._claim(self.owner, Path(path))
+            self.owner.note(step, path, is_whole=self._training.is_whole, **changes)
 
-    def _begin_recording(self, owner: Ownership) -> None:
-        owner.begin(**self._resumed)
-        self._is_recording = True
+    def note_preemption(self, path: str) -> None:
+        """Record the checkpoint of a preemption, and link to it for `ckpt_path="hpc"`."""
+        self.note(self._trainer.global_step, path, was_preempted=True)
+        if self.owner and "://" not in path:
+            link = Path(self._trainer._checkpoint_connector.hpc_save_path(self._root))
+            with contextlib.suppress(OSError):  # a requeue needs no link
+                link.symlink_to(self.owner.relative(path))
+                self._claim(self.owner, link)
+
+    def _claim(self, owner: Ownership, path: Path) -> None:
+        if path.match(LINKS):
+            owner.update(links=(*owner.record.links, path.name))
 
     def _choose(self, owner: Ownership, found: Any) -> str | None:
         """Return this training's own checkpoint if it takes the place of `found`. On rank 0."""
-        links = [owner.folder / name for name in owner.record.links]
-        # Under Slurm, to delete the links is Lightning's own way to start afresh.
-        if links and not (found or batch_job().restarts or any(map(os.path.lexists, links))):
-            owner.record = owner.record._replace(checkpoint="", links=())
-        own = owner.checkpoint
-        if own and self._prefers(owner, own, found):
-            self._protect_others(owner, found=None)
-            if self._asked not in ("last", "hpc") or not found:
-                announce_resume(own, owner.record.step)
-            if owner.has_other_directory and self._asked is None:
-                backends.say(
-                    f"warning: this fit saves in {self.directory}, but resumes from {own}. If that "
-                    "is another trial's, give each trial a default_root_dir of its own"
-                )
-            return own
-        if found:
-            self._continue_from(owner, found)
-        else:
-            owner.start_afresh()
-        self._protect_others(owner, found)
-        if not found and (record := next(iter(owner.unfinished().values()), None)):
-            path = owner.checkpoint_of(record)
-            backends.say(
-                f"{path} belongs to {ownership.describe(record)}. This fit begins at step 0, and "
-                f"leaves it alone. To continue it, pass ckpt_path={path!r}, or start its command "
-                "again with equal hyperparameters"
-            )
-        return None
+        owner.drop_abandoned()
+        # For these two words Lightning takes the newest file, also if it is another job's.
+        named = None if self._asked in ("last", "hpc") else found
+        own = owner.continue_work(named, has_word=bool(found))
+        if own:
+            preemption.announce_resume(owner)
+        elif found and not owner.checkpoint:
+            is_continued = functools.partial(self._continues, owner, Path(found))
+            owner.branch_from(owner.relative(named) if named else "", is_continued)
+        if not owner.record.is_finished:
+            self._protect_others(owner, None if own else found)
+        if not (own or found):
+            preemption.announce_fresh_start(owner, "ckpt_path")
+        return own
 
-    def _prefers(self, owner: Ownership, own: str, found: Any) -> bool:
-        if not found or owner.began_at(found):
-            return True
-        if self._asked == "last":  # Lightning goes by times, and also takes another job's last-v1
-            return Path(own).name.startswith("last")
-        # A file that is no link comes from Lightning's own requeue, which no record knows of.
-        return self._asked == "hpc" and os.path.islink(found)
-
-    def _continue_from(self, owner: Ownership, found: Any) -> None:
-        """Prepare the record of a `fit` that resumes from a checkpoint of the program's choice."""
-        is_hpc_file = Path(found).match(LINKS)
-        if not owner.checkpoint:
-            owner.start_afresh()
-            if self._asked not in ("last", "hpc") and not is_hpc_file:
-                self._resumed["origin"] = owner.relative(found)
-            for record_path, record in owner.unfinished().items():
-                if owner.relative(found) == record.checkpoint or Path(found).name in record.links:
-                    warn_of_takeover(found, record, owner)
-                    # In another directory this training branches off, and the other one remains.
-                    # The logger's version_N is new at each start, so a link goes by named ones.
-                    named = {without_time(one.directory) for one in (record, owner.record)}
-                    if self._keeper_of(Path(found)) or (is_hpc_file and len(named) == 1):
-                        owner.take_over(record_path)
-                    break
-        claimed = {name for record in owner.others.values() for name in record.links}
-        claimed.update(owner.record.links)
-        # Links that no record claims become this training's, if it resumes from one of them.
-        links = [link for link in owner.folder.glob(LINKS) if link.is_symlink()]
-        links = [link for link in links if link.name not in claimed]
-        if os.path.realpath(found) in map(os.path.realpath, links):
-            self._resumed["links"] = (*owner.record.links, *(link.name for link in links))
-            self._resumed["checkpoint"] = owner.relative(os.path.realpath(found))
+    def _continues(self, owner: Ownership, found: Path, record: TrainingRecord) -> bool:
+        """Return whether `found` is a record's checkpoint. In another directory a fit branches."""
+        is_named = owner.relative(found) == record.checkpoint
+        return found.name in record.links or (is_named and bool(self._keeper_of(found)))
 
     def _protect_others(self, owner: Ownership, found: Any) -> None:
         """Keep a second name of each unfinished training's checkpoint that this one may replace."""

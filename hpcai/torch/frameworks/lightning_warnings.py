@@ -36,15 +36,6 @@ LOST_POSITION_WARNING = (
     "samples and omits others. Later epochs are complete. For an exact resume, keep the number of "
     "ranks, the batch size, the seed, the data set and the version of hpcai"
 )
-UNIDENTIFIED_FIT_WARNING = (
-    "the program calls fit several times, and no directory tells this call from the earlier ones, "
-    "so the next start begins it at step 0. To resume, pass ckpt_path={path!r} to this call. For "
-    "future jobs, give each call a ModelCheckpoint with a dirpath of its own"
-)
-SAME_COMMAND_WARNING = (
-    "fit has no ckpt_path, so only a start with the very same arguments resumes. If your batch "
-    "script always passes the same, no action is needed. Otherwise pass ckpt_path={path!r}"
-)
 LOST_BEST_WARNING = (
     "the best checkpoint so far, {path}, no longer exists, so ModelCheckpoint chooses only among "
     "later ones. To keep it, put the file back and resume again"

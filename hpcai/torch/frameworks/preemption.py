@@ -14,25 +14,23 @@ import functools
 import signal
 import sys
 import time
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch.nn.parameter import is_lazy
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hpcai.comm import Communicator
 from hpcai.comm.launch.launcher import launch
 from hpcai.common import environment, handlers
-from hpcai.common.job_record import TrainingRecord
 from hpcai.common.log import advisory
-from hpcai.common.text import name_list
 from hpcai.errors import UsageError
 from hpcai.run.queue import ownership, signals, site_signals
 from hpcai.run.queue.requeue import RequeueGuard
 from hpcai.torch.backend import backends, signal_handlers, start
-
-ALLOW_CLASSES_ADVICE = "pass these classes to torch.serialization.add_safe_globals in your program"
 
 UNHANDLED_SIGNAL_NOTICE = (
     "the program has no handler for this signal, so it goes on without saving a checkpoint. If a "
@@ -93,32 +91,27 @@ def trains_alone(ranks: int) -> bool:
     return ranks == 1 and start.world_size() > 1
 
 
-def announce_resume(checkpoint: str, step: int) -> None:
-    """Say that a training continues from its record, which the program has not asked for."""
-    backends.say(
-        f"this command has an unfinished training, so it resumes from {checkpoint}, after step "
-        f"{step:,}. To start afresh instead, move that checkpoint away"
-    )
+def outline(parameters: Iterable[Any], samples: Any) -> Any:
+    """Return a model's shapes, and which samples a `Subset` has: they tell folds apart."""
+    shapes = [tuple(one.shape) for one in parameters if not is_lazy(one)]
+    is_subset = isinstance(samples, torch.utils.data.Subset)
+    return shapes, int(torch.as_tensor(samples.indices).sum()) if is_subset else None
 
 
-def warn_of_takeover(checkpoint: Any, record: TrainingRecord, owner: ownership.Ownership) -> None:
-    """Warn if the program asks for the checkpoint of another's unfinished training."""
-    if owner.is_of_another(record):
-        prefix = "warning: " if record.job else ""  # by hand, people add a flag such as --resume
+def announce_resume(owner: ownership.Ownership) -> None:
+    """Say that a training continues from its record."""
+    verb = "has finished, so it loads" if owner.record.is_finished else "resumes from"
+    backends.say(f"this training {verb} {owner.checkpoint}, after step {owner.record.step:,}")
+
+
+def announce_fresh_start(owner: ownership.Ownership, keyword: str) -> None:
+    """Name the unfinished work beside which a training begins, and the argument to continue it."""
+    for record in list(owner.unfinished().values())[-1:]:
+        path = owner.checkpoint_of(record)
         backends.say(
-            f"{prefix}the program asks for {checkpoint}, which belongs to "
-            f"{ownership.describe(record)}, and continues it. If this is another experiment, "
-            "give it a directory of its own"
-        )
-
-
-@advisory()
-def warn_unless_loadable(path: str | Path, cure: str) -> None:
-    """Warn if `torch.load(weights_only=True)` will refuse a file. It reads no tensors."""
-    if names := torch.serialization.get_unsafe_globals_in_checkpoint(path):
-        backends.say(
-            f"warning: the next start cannot load {path}, since it holds {name_list(sorted(names))}"
-            f" and is read with weights_only=True. To resume, {cure}"
+            f"this training begins at step 0, and keeps {path}, of {ownership.describe(record)}. "
+            f"To continue that instead, start with HPCAI_RESUME=auto, or pass {keyword}={path!r}. "
+            "For a new experiment, no action is needed"
         )
 
 
@@ -229,10 +222,20 @@ class WatchedTraining(contextlib.ExitStack):
             self.say(f"error: {reason}")
             sys.exit(UsageError.exit_code)
         self.say(
-            f"preempted: saved {checkpoint} after step {step:,}; to resume, start the program "
-            f"again, which hpcai submit does by itself (exit code {signals.REQUEUE})"
+            f"preempted: saved {checkpoint} after step {step:,}; a requeued job resumes by itself, "
+            f"and any other start with HPCAI_RESUME=auto (exit code {signals.REQUEUE})"
         )
         sys.exit(signals.REQUEUE)
+
+    def keep_final_state(self, write: Callable[[], None]) -> bool:
+        """Write a finished training's state, and return whether all ranks could. Collective."""
+        has_failed = False
+        try:
+            write()
+        except Exception as error:  # the program has not asked for this file, and must go on
+            has_failed = True
+            backends.say(f"warning: a requeue would train again, since saving failed: {error}")
+        return not self.on_any_rank(has_failed)
 
     def on_any_rank(self, flag: bool) -> bool:
         """Return whether the flag is set on any rank. Collective."""

@@ -1,16 +1,19 @@
 """Which start continues an unfinished training. tests/torch/test_ownership.py has the frameworks."""
 
 import errno
+import json
 import os
 import shutil
 import subprocess
 import sys
+import uuid
 from pathlib import Path
 
 import pytest
 
+from hpcai.common import job_record, job_record_migration
 from hpcai.errors import UsageError
-from hpcai.run.queue import ownership
+from hpcai.run.queue import continuation, ownership
 from hpcai.run.queue.ownership import Ownership
 
 SUBMITTED = {"SLURM_JOB_ID": "1", "HPCAI_JOB_FILE": "job-1"}
@@ -18,123 +21,137 @@ REQUEUED = SUBMITTED | {"SLURM_RESTART_COUNT": "1"}
 AGAIN = {"SLURM_JOB_ID": "2", "HPCAI_JOB_FILE": "job-2"}
 OWN_SCRIPT = {"SLURM_JOB_ID": "1"}
 OWN_REQUEUE = OWN_SCRIPT | {"SLURM_RESTART_COUNT": "1"}
+ASKED = {"HPCAI_RESUME": "auto"}
+
+
+@pytest.fixture(autouse=True)
+def resumes_are_asked_for():
+    """Replace the folder's fixture, since these tests tell their starts apart themselves."""
 
 
 @pytest.fixture
 def start(monkeypatch, tmp_path):
     """Return a function that begins a new process, as far as the module can tell."""
     monkeypatch.chdir(tmp_path)
-    Path("a.yaml").write_text("lr: 1")
 
-    def begin_process(words="train --config=a.yaml", **variables):
-        for name in (*REQUEUED, *ownership.TASK_VARIABLES):
+    def begin_process(**variables):
+        for name in (*REQUEUED, *ASKED):
             monkeypatch.delenv(name, raising=False)
         for name, value in variables.items():
             monkeypatch.setenv(name, value)
-        monkeypatch.setattr(sys, "argv", words.split())
-        monkeypatch.setattr(ownership, "_ended", [])
-        ownership.this_command.cache_clear()
-        ownership._is_first_command.cache_clear()
+        monkeypatch.setattr(ownership, "_ended", {})
+        monkeypatch.setattr(ownership, "_failed", set())
+        monkeypatch.setattr(continuation, "_PROCESS", uuid.uuid4().hex)
+        monkeypatch.setattr(continuation, "_lineage", continuation._PROCESS)
 
-    yield begin_process
-    ownership.this_command.cache_clear()
+    return begin_process
 
 
-def train(ending="preempted", directory=None):
-    """Make one more step, and return the step at which the training began."""
-    owner = Ownership(Path("root"), directory)
-    first = owner.record.step if owner.checkpoint else 0
+def train(ending="preempted", stage=None, **changes):
+    """Make one more step. Return the step at which the training began, or "finished"."""
+    owner = Ownership("root", stage)
+    owner.drop_abandoned()
+    first = owner.record.step if owner.continue_work() else 0
     owner.begin()
+    if owner.record.is_finished:
+        owner.end()
+        return "finished"
     checkpoint = Path("root", f"{owner.path.stem[-6:]}.ckpt")
+    checkpoint.parent.mkdir(exist_ok=True)
     checkpoint.touch()
-    owner.note(first + 1, checkpoint, was_preempted=ending == "preempted")
+    owner.note(first + 1, checkpoint, was_preempted=ending == "preempted", **changes)
+    if ending == "finished" and owner.final_state:
+        Path(owner.final_state).touch()
+        owner.finish(first + 1)
     owner.end({"preempted": SystemExit(85), "failed": OSError(), "finished": None}[ending])
     return first
 
 
 STARTS = {
-    "a requeue": (SUBMITTED, "failed", REQUEUED, True),
-    "a requeue with the time in its arguments": (
-        SUBMITTED,
-        "failed",
-        REQUEUED | {"words": "t"},
-        True,
-    ),
-    "a new job after an error": (SUBMITTED, "failed", AGAIN, True),
-    "by hand after a job": (SUBMITTED, "failed", {}, True),
-    "by hand after a signal": ({}, "preempted", {}, True),
-    "by hand after an error": ({}, "failed", {}, False),
-    "after the end": (SUBMITTED, "finished", REQUEUED, False),
-    "another command": (SUBMITTED, "preempted", AGAIN | {"words": "train --lr=2"}, False),
-    "another task": (SUBMITTED, "preempted", AGAIN | {"SLURM_ARRAY_TASK_ID": "1"}, False),
-    "an own script's requeue": (OWN_SCRIPT, "failed", OWN_REQUEUE, True),
-    "an own script's next command": (OWN_SCRIPT, "preempted", OWN_SCRIPT | {"words": "t"}, False),
-    "an own script's first command": (OWN_SCRIPT, "preempted", OWN_REQUEUE | {"words": "t"}, False),
+    "a requeue": (SUBMITTED, "failed", REQUEUED, 1),
+    "a requeue after the end": (SUBMITTED, "finished", REQUEUED, "finished"),
+    "a new job": (SUBMITTED, "preempted", AGAIN, 0),
+    "a new job that asks": (SUBMITTED, "failed", AGAIN | ASKED, 1),
+    "by hand": ({}, "preempted", {}, 0),
+    "by hand, asking": ({}, "failed", ASKED, 1),
+    "by hand, asking after the end": ({}, "finished", ASKED, 0),
+    "an own script's requeue": (OWN_SCRIPT, "failed", OWN_REQUEUE, 1),
+    "an own script's next command": (OWN_SCRIPT, "preempted", OWN_SCRIPT, 0),
+    "the next command of a job that asks": (SUBMITTED, "finished", SUBMITTED | ASKED, 0),
 }
 
 
 @pytest.mark.parametrize("case", STARTS)
 def test_who_continues(start, case):
-    first, ending, second, continues = STARTS[case]
+    first, ending, second, expected = STARTS[case]
     start(**first)
     train(ending)
     start(**second)
-    assert train("finished") == continues
-    if ending == "preempted" and not continues:
-        start(**first)
-        assert train() == 1
+    assert train("finished") == expected
 
 
-def test_of_two_commands_in_one_job_each_gets_only_its_own(start):
-    for words, ending in (("a", "finished"), ("b", "preempted")):
-        start(words, **SUBMITTED)
+@pytest.mark.parametrize("again", [REQUEUED, AGAIN | ASKED])
+def test_of_two_commands_in_one_job_each_gets_only_its_own(start, again):
+    for ending in ("finished", "preempted"):
+        start(**SUBMITTED)
         train(ending)
-    for words, first in (("a", 0), ("b", 1)):
-        start(words, **REQUEUED)
-        assert train("finished") == first
+    for expected in ("finished", 1):
+        start(**again)
+        assert train("finished") == expected
 
 
 @pytest.mark.parametrize(
-    "first, second, resumes",
-    [("trial_0", "trial_1", 0), ("out/2027-01-04/09-00-00", "out/2027-01-05/13-02-00", 1)],
+    "first, second, stages, expected",
+    [
+        (SUBMITTED, REQUEUED, "ab", ["finished", 1]),
+        (SUBMITTED, REQUEUED, "aa", ["finished", 1]),
+        (SUBMITTED, REQUEUED, "ab", [1]),
+        ({}, ASKED, "aa", [0, 1]),
+    ],
 )
-def test_another_directory_is_another_training_unless_it_is_named_by_the_time(
-    start, first, second, resumes
-):
+def test_each_stage_gets_only_its_own(start, first, second, stages, expected):
+    start(**first)
+    train("finished", stages[0])
+    train("preempted", stages[1])
+    start(**second)
+    assert [train("finished", stage) for stage in stages[-len(expected) :]] == expected
+
+
+def test_a_checkpoint_that_is_not_whole_is_continued_only_if_asked(start):
     start(**SUBMITTED)
-    train("preempted", first)
+    train(is_whole=False)
     start(**REQUEUED)
-    assert train("finished", second) == resumes
+    with pytest.raises(UsageError, match="HPCAI_RESUME=auto"):
+        train()
+    assert Ownership("root").continue_work(has_word=True)
 
 
-def test_an_edited_configuration_is_another_experiment_except_in_its_own_job(start):
-    start(**SUBMITTED)
-    train()
-    Path("a.yaml").write_text("lr: 2")
-    start(**AGAIN)
-    assert train() == 0
-    start(**REQUEUED)
-    assert train() == 1
-
-
-def test_a_job_that_has_ended_well_leaves_no_pruned_trial_to_the_next(start):
+def test_a_pruned_trial_leaves_no_record_to_the_next(start):
     start(**SUBMITTED)
     assert [train("failed"), train("failed")] == [0, 0]
     assert len(ownership.records_in(Path("root"))) == 1
-    Path("job-1").unlink()
-    start(**AGAIN)
-    assert train() == 0
 
 
-@pytest.mark.parametrize("skips", [False, True])
-@pytest.mark.parametrize("names, resumes", [(("a", "b"), 1), (("a", "a"), 0), ((None, None), 0)])
-def test_only_a_directory_tells_a_later_training(start, names, resumes, skips):
-    start(**SUBMITTED)
-    train("finished", names[0])
-    train("preempted", names[1])
-    start(**REQUEUED)
-    assert skips or train("finished", names[0]) == 0
-    assert train("finished", names[1]) == resumes
+def test_a_job_s_end_deletes_only_its_own_final_states(start):
+    for job, ending in ((SUBMITTED, "finished"), (AGAIN, "finished"), (SUBMITTED, "preempted")):
+        start(**job)
+        train(ending)
+    job_record.remove_finished_trainings("job-1")
+    left = ownership.records_in(Path("root")).values()
+    assert [(one.job, one.is_finished) for one in left] == [("2", True), ("1", False)]
+    assert len(list(Path("root").glob("*.final"))) == 1
+
+
+@pytest.mark.parametrize("variables", [OWN_REQUEUE, ASKED])
+def test_a_record_without_a_stage_is_continued(start, variables):
+    Path("root").mkdir()
+    Path("root/a.ckpt").touch()
+    fields = {"inputs": "", "job": "1", "directory": "a", "checkpoint": "a.ckpt", "step": 6}
+    Path("root/_hpcai-training-0.json").write_text(json.dumps(fields))
+    start(**variables)
+    (record,) = Ownership("root").others.values()
+    assert record.stage == job_record_migration.stage_in("a")
+    assert train() == 6
 
 
 def test_a_moved_project_continues_but_its_files_are_not_vouched_for(start, tmp_path, monkeypatch):
@@ -142,10 +159,10 @@ def test_a_moved_project_continues_but_its_files_are_not_vouched_for(start, tmp_
     monkeypatch.chdir("here")
     start()
     train()
-    assert (owner := Ownership(Path("root"))).vouches_for(owner.checkpoint)
+    start(**ASKED)
+    assert (owner := Ownership("root")).vouches_for(owner.continue_work())
     monkeypatch.chdir(shutil.copytree(tmp_path / "here", tmp_path / "there"))
-    start()
-    assert not (owner := Ownership(Path("root"))).vouches_for(owner.checkpoint)
+    assert not (owner := Ownership("root")).vouches_for(owner.continue_work())
     assert train() == 1
 
 
@@ -157,13 +174,13 @@ def test_a_training_that_runs_is_left_to_itself(start):
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen([sys.executable, "-uc", holds, path], **pipes) as other:
         other.stdout.readline()
-        start(**AGAIN)
+        start(**AGAIN, **ASKED)
         assert train() == 0
 
 
-def test_a_damaged_record_is_named_and_holds_no_argument(start):
-    start("train --token=secret")
-    train()
+def test_a_damaged_record_is_named_and_holds_no_setting(start):
+    start()
+    train(stage="token=secret")
     (path,) = ownership.records_in(Path("root"))
     assert "secret" not in path.read_text()
     path.write_text("")
@@ -180,15 +197,3 @@ def test_a_folder_that_cannot_be_read_is_not_taken_for_one_without_records(start
     monkeypatch.setattr(os, "listdir", fail)
     with pytest.raises(OSError, match="Input/output error"):
         Ownership(Path("root"))
-
-
-def test_two_modules_of_a_package_are_two_commands(tmp_path):
-    """A package that imports Lightning makes hpcai read the command before its module has begun."""
-    package = tmp_path / "package"
-    package.mkdir()
-    (package / "__init__.py").write_text(
-        "from hpcai.run.queue import ownership\nprint(*ownership.this_command().words)"
-    )
-    (package / "pretrain.py").touch()
-    line = [sys.executable, "-m", "package.pretrain", "--fast"]
-    assert subprocess.check_output(line, cwd=tmp_path, text=True) == "package.pretrain --fast\n"

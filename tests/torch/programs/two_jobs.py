@@ -19,7 +19,7 @@ import transformers
 from lightning.pytorch.callbacks import ModelCheckpoint
 
 from hpcai.errors import UsageError
-from hpcai.run.queue import ownership, requeue, signals
+from hpcai.run.queue import continuation, ownership, requeue, signals
 from hpcai.torch.backend import backends
 from hpcai.torch.frameworks import lightning_files
 
@@ -28,7 +28,7 @@ SAMPLES = torch.ones(48, 1)
 starts = []
 
 
-def start(program, arguments="", job=0, restarts=0, signal_step=0, **options):
+def start(program, arguments="", job=0, restarts=0, signal_step=0, asks=False, **options):
     """Run a program as a new process of this job would."""
     sys.argv[:] = ["train.py", *arguments.split()]
     for name in ("HPCAI_JOB_FILE", "SLURM_JOB_ID", "SLURM_NTASKS"):
@@ -37,9 +37,10 @@ def start(program, arguments="", job=0, restarts=0, signal_step=0, **options):
         os.environ.update(HPCAI_JOB_FILE=os.path.abspath(f".job-{job}"), SLURM_JOB_ID=str(job))
         os.environ.update(SLURM_NTASKS=os.environ["WORLD_SIZE"])
     os.environ["SLURM_RESTART_COUNT"] = str(restarts)
-    ownership.this_command.cache_clear()
-    ownership._is_first_command.cache_clear()
+    os.environ["HPCAI_RESUME"] = "auto" if asks else ""
+    continuation._PROCESS = continuation._lineage = f"start {len(starts)}"
     ownership._ended.clear()
+    ownership._failed.clear()
     requeue._allocation_of.cache_clear()
     lightning_files.finished_folders.clear()
     signals.forget_recorded()
@@ -146,15 +147,15 @@ def second_lightning_job():
 
 
 def same_fit_without_a_scheduler():
-    for signal_step in (3, 0, 0):
-        start(fit, signal_step=signal_step, saving={"save_last": True})
+    for signal_step, asks in ((3, False), (0, False), (0, True), (0, True)):
+        start(fit, signal_step=signal_step, asks=asks, saving={"save_last": True})
 
 
 def fit_over_another():
     saving = {"save_last": True, "enable_version_counter": False}
     start(fit, "a", 1, signal_step=5, saving=saving)
     start(fit, "b", 2, saving=saving)
-    start(fit, "a", 3, saving=saving)
+    start(fit, "a", 1, restarts=1, saving=saving)
 
 
 def other_arguments_ask_for_the_last():
@@ -186,7 +187,6 @@ def objects_in_hyperparameters():
     options = {"data": Path("data"), "saving": {"save_last": True}, "ckpt_path": "last"}
     start(fit, signal_step=3, **options)
     start(fit, **options)
-    start(fit, "strict", signal_step=3, directories=["strict"], weights_only=True, **options)
 
 
 def damaged_records():
@@ -199,7 +199,7 @@ def damaged_records():
 
 def resubmitted_trainer():
     start(train, "", 1, signal_step=7)
-    start(train, "", 2)
+    start(train, "", 2, asks=True)
 
 
 def second_trainer_job():
@@ -229,6 +229,18 @@ def first_weights_in_output_dir():
     start(train, "a", 1, signal_step=10, limit=None)
     for restarts, signal_step in enumerate((2, 4)):
         start(train, "--init=out/checkpoint-10", 2, restarts, signal_step, limit=None)
+
+
+def finished_trainer():
+    for restarts in range(2):
+        start(train, "", 1, restarts)
+
+
+def several_unfinished():
+    for program in (fit, train):
+        for job in (1, 2):
+            start(program, "", job, signal_step=2 + job)
+        start(program, asks=True)
 
 
 def trainer_milestones():
