@@ -95,7 +95,8 @@ def outline(parameters: Iterable[Any], samples: Any) -> Any:
     """Return a model's shapes, and which samples a `Subset` has: they tell folds apart."""
     shapes = [tuple(one.shape) for one in parameters if not is_lazy(one)]
     is_subset = isinstance(samples, torch.utils.data.Subset)
-    return shapes, int(torch.as_tensor(samples.indices).sum()) if is_subset else None
+    # A hundred of the indices tell folds apart, and are quick to print.
+    return shapes, samples.indices[:: len(samples) // 100 + 1] if is_subset else None
 
 
 def announce_resume(owner: ownership.Ownership) -> None:

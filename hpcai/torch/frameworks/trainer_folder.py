@@ -308,9 +308,8 @@ class TrainerFolder:
         if not (is_earlier or (name and name == owner.record.checkpoint)):
             is_newest = bool(step) and not endangered
             owner.branch_from(name, lambda record: is_newest and _lies_here(record))
-        saves = self._args.save_strategy != "no" or self._args.save_total_limit
         held = {record.checkpoint for record in owner.others.values()}
-        if saves and any(path.name in held for path in endangered):
+        if any(path.name in held for path in endangered):
             self._move_aside(owner, endangered)
         if step:
             owner.record = owner.pointing_at(owner.record, step, self.checkpoint(step))
