@@ -21,11 +21,14 @@ from hpcai.reduce.buckets.counting import node_bytes as node_bytes
 from hpcai.reduce.buckets.counting import sent_bytes as sent_bytes
 from hpcai.reduce.buckets.residuals import ResidualSpan as ResidualSpan
 from hpcai.reduce.buckets.traffic import scheduled_bytes as scheduled_bytes
+from hpcai.reduce.engine import saved as saved
 from hpcai.reduce.engine.engine import Caller as Caller
 from hpcai.reduce.engine.engine import EngineState as EngineState
 from hpcai.reduce.engine.engine import GradientEngine as GradientEngine
 from hpcai.reduce.engine.engine import checked_codec as checked_codec
 from hpcai.reduce.engine.gradient_arrays import GradientArrays as GradientArrays
+from hpcai.reduce.engine.live import holders as holders
+from hpcai.reduce.engine.saved import SavedReducer as SavedReducer
 from hpcai.reduce.engine.saved import dealt as dealt
 from hpcai.reduce.engine.saved import pack_spans as pack_spans
 from hpcai.reduce.engine.saved import unpack_spans as unpack_spans

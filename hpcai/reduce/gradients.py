@@ -132,6 +132,7 @@ class GradientReducer:
         self.compress = checked_codec(compress, counts["seed"])
         self.comm = job.default(comm)
         self._engine = GradientEngine(self.compress, check_finite=check_finite, **counts)
+        self.holder = self._engine  # by which `Run` knows that tracking this reducer saves it
         self._parts: dict[str, _PartSpec] = {}
         self._started: list[tuple[_MeanCall, background.Request]] = []
         self._memory = StartedMemory()
@@ -238,7 +239,7 @@ class GradientReducer:
         """Replace the arrays of a call by their means. Collective."""
         root = call.root
         try:
-            if root not in self._parts:
+            if root not in self._engine.groups:
                 job.checked(self.comm)
                 raise_first_problem(self.comm, call.problem)
                 part = call.gradients

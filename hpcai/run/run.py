@@ -218,6 +218,7 @@ class Run:
         """Return the present value of a tracked name. Raises: KeyError."""
         # The program has taken the restored value, so `track` need not complain of ignoring it.
         self._program.unread.pop(name, None)
+        self._program.forgotten.tracked_variables.read_by_name.add(name)
         return self._program.tracked.values[name]
 
     def steps(self, total: int | None = None, *, name: str | None = None) -> Iterator[int]:

@@ -354,7 +354,11 @@ class Steps:
             self._schedule_checkpoint()
         self._start_clocks()
         # The second step must come here too, since `after_step` checks the state after early steps.
-        return 0 if made == 1 else min(self._total, (job.step // interval + 1) * interval)
+        # It checks again after 16, 128, 1,024, ... steps, since the first update may come late.
+        next_check = self.first + 8 * (job.step - self.first)
+        return (
+            0 if made == 1 else min(self._total, next_check, (job.step // interval + 1) * interval)
+        )
 
     def _marks_timed(self) -> bool:
         """Return whether the clock's checkpoints are extras, which displace no kept one.

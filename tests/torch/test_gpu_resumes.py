@@ -107,7 +107,7 @@ def test_run_gives_more_ranks_new_streams(tmp_path):
 
 def test_run_resumes_without_a_gpu(tmp_path):
     launch("run", tmp_path, FIRST)
-    assert "generators of more GPUs" in launch("run", tmp_path, SECOND, devices=0)
+    launch("run", tmp_path, SECOND, devices=0)
     assert len(read(tmp_path / "plain", "resumed", 1)["masks"]) == 3
 
 

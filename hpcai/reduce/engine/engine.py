@@ -37,6 +37,7 @@ from hpcai.reduce.buckets.residuals import ResidualSpan
 from hpcai.reduce.engine.gradient_arrays import GradientArrays, GradientSpec, assign
 from hpcai.reduce.engine.gradient_means import GradientGroup, flat_layout
 from hpcai.reduce.engine.gradient_pytree import MISSING_ADVICE
+from hpcai.reduce.engine.live import holders
 from hpcai.reduce.reducers.codec_table import by_name
 
 
@@ -128,6 +129,7 @@ class GradientEngine:
     Attributes:
         groups: by the keys that `add` got.
         restored: the state that no group has taken yet.
+        ranks: the size of the groups' communicator; 0 before the first.
     """
 
     def __init__(
@@ -149,7 +151,18 @@ class GradientEngine:
         self._check_finite = check_finite
         self._bucket_bytes = counts.pop("bucket_bytes")
         self._counts = counts
+        self.ranks = 0
         self.restore(EngineState())
+        # This thread's, since `add` may run in a background thread.
+        self._unclaimed = holders.unclaimed
+        # Without a codec there is no state, and such engines are made as the ranks' layout needs.
+        if compress != "none":
+            holders.add(self)
+
+    @property
+    def calls(self) -> int:
+        """A number that grows with each mean that changes the state."""
+        return len(self.groups) + sum(reducer.steps for reducer in self._reducers())
 
     def restore(self, state: EngineState) -> None:
         """Drop the groups. The next ones continue from this state."""
@@ -234,6 +247,9 @@ class GradientEngine:
         descriptions = {spec.name: str(spec) for spec in specs}
         if any(spec.name in descriptions for group in self.groups.values() for spec in group.specs):
             self.restore(self.state())
+        self.ranks = comm.size
+        if not (self.groups or self.restored.shapes):
+            self._claim(specs)
         # Ranks that differ here would make different collectives below, and get a mismatch that
         # does not name the cause.
         comm.require_same(
@@ -254,6 +270,13 @@ class GradientEngine:
             )
         self._resume(group)
         self.groups[key] = group
+
+    def _claim(self, specs: Sequence[GradientSpec]) -> None:
+        """Continue from the first unclaimed state of a resumed `Run` that has these arrays."""
+        for index, state in enumerate(self._unclaimed):
+            if all(state.shapes.get(spec.name) == list(spec.shape) for spec in specs):
+                self.restore(self._unclaimed.pop(index))
+                return
 
     def _resume(self, group: GradientGroup) -> None:
         """Give a new group its part of the restored state. Collective."""

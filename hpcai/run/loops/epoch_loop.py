@@ -20,10 +20,10 @@ from hpcai.checkpoint.shards import checksum
 from hpcai.common.arguments import integer, require
 from hpcai.common.text import counted, short_repr
 from hpcai.errors import CheckpointError, UsageError
+from hpcai.reduce import holders
 from hpcai.run.loops.loop_record import LoopRecord
 from hpcai.run.loops.loops import misfit
 from hpcai.run.tracked import arrays
-from hpcai.run.tracked.forgotten import CarriedNumbers
 
 DECIDE_LATER_ADVICE = (
     "after a resume, the code before an epoch's inner loop sees the state from the middle of that "
@@ -117,9 +117,7 @@ class EpochLoop:
         self.record = record
         self.items = items
         self.caller = caller  # for warnings
-        # The program's numbers before the first epoch, such as a best loss. If an epoch changes one
-        # that is not tracked, a resume would reset it, so the run warns.
-        self.numbers = CarriedNumbers(caller)
+        self.holder_count = holders.count  # the reducers that were made before the epochs
         self.done: int = data["done"]
         self.loops: list[LoopRecord] = []
         self.ahead = [LoopRecord(**fields) for fields in data["loops"]]
@@ -212,7 +210,7 @@ class EpochLoop:
 
         The frame refers to the run, so keeping it would leave the model to the garbage collector.
         """
-        del self.items, self.caller, self.numbers
+        del self.items, self.caller
 
     def write_record(self) -> None:
         """Put the present state into the record, for a checkpoint."""

@@ -24,6 +24,7 @@ from hpcai.checkpoint import naming
 from hpcai.common.log import advisory
 from hpcai.common.text import name_list
 from hpcai.errors import RankMismatch, UsageError
+from hpcai.reduce import holders
 from hpcai.run import migration
 from hpcai.run.exchange import STOP, StepExchange
 from hpcai.run.job import Job
@@ -34,11 +35,11 @@ from hpcai.run.loops.epoch_loop import DECIDE_LATER_ADVICE, EpochItems, EpochLoo
 from hpcai.run.loops.file_order import FileOrder
 from hpcai.run.loops.loop_record import LoopRecord
 from hpcai.run.loops.loops import CHANGED_LOOPS_ADVICE, LoopHistory, contents_of, shortened
-from hpcai.run.loops.untracked_warnings import UntrackedWarnings
 from hpcai.run.queue import signals
 from hpcai.run.steps import Steps
 from hpcai.run.tracked import forgotten, generators
 from hpcai.run.tracked.state import TrackedState
+from hpcai.run.tracked.variables import of_program
 
 _SKIPPED_LOOP_NOTE = (
     "hpcai: this resume has skipped a loop that was finished; move code that needs the loop's "
@@ -109,7 +110,7 @@ class LoopProgram:
         self._file_order: FileOrder | None = None
         self.tracked = job.state = TrackedState(job.comm, self._resume, self._about, self._warn)
         self.tracked.implicit.of_feeds = epochs.state_of_rank
-        self._untracked = UntrackedWarnings(job, self.tracked.values)
+        self.forgotten = forgotten.ForgottenState(self.tracked, self._warn)
         self.entered: call_site.CallStack = {}
         self.unread: dict[str, bool] = {}
         self.has_guard = False
@@ -118,6 +119,9 @@ class LoopProgram:
     def running(self) -> Iterator[None]:
         """Enclose the body of `with Run`."""
         job = self._job
+        self.forgotten.entered = self.entered
+        if job.folder:
+            holders.is_in_step = lambda: self.steps.is_in_step
         with contextlib.closing(self), job.opened():
             closing = contextlib.closing
             # The feed's workers end first. The wrappers' history outlives `ending`, which may still
@@ -143,7 +147,9 @@ class LoopProgram:
             outer.release()
         for items in self.epoch_items:
             items.caller = None
-        self._untracked.end()
+        if self._job.folder:
+            holders.is_in_step = bool
+            holders.unclaimed.clear()
         self._file_order = None
         self.steps.release()
         self.tracked.release()
@@ -169,6 +175,8 @@ class LoopProgram:
         if new:
             self._job.require_same_call(f"track({', '.join(sorted(new))})")
             replaced = tracked.add(new)
+            found = of_program(self.entered)
+            self.forgotten.tracked_variables.note_call(list(new), caller, found)
             if self.outer:  # the checkpoint includes what the code before the epoch's loop does
                 tracked.note_restored()
             # Immutable values are restored only by being returned, so a bare `run.track(x=x)`
@@ -284,9 +292,6 @@ class LoopProgram:
         self._arrive(loop, site, caller, has_data)
         if loop.has_ended(job.step):
             return job.step
-        # Within `Run.epochs` one watch spans all loops, to see what changes between epochs.
-        if not self._untracked.is_watching:
-            self._watch(caller, kept, has_data)
         # A checkpoint at an epoch's last batch has tracked loaders just before the epoch's end. The
         # resume has skipped the loop that would move them on, so this one would get no batch. Under
         # a counter or `Run.epochs`, even the first loop that is called may follow that one. An
@@ -345,6 +350,10 @@ class LoopProgram:
         for one in kept:
             if hasattr(type(one), "unsaved_state") and one.unsaved_state():
                 self._job.resume_only_if_asked(one.unsaved_state())
+        # A finished loop makes no step, so nothing can be lost in it.
+        if self._job.folder and not is_finished:
+            has_data = loop.has_batches or bool(self.outer) or forgotten.has_loader(kept)
+            self.forgotten.begin_loop(kept, has_data or loop.kind == "epochs", bool(self.outer))
         # The code after a skipped loop must draw as if the loop's steps had drawn before it.
         if is_finished and self.outer:
             self._mark(loop.place)
@@ -484,14 +493,15 @@ class LoopProgram:
         if is_left and is_stopped:  # the request came after the `break`
             # The stop is meant for the enclosing loop, but the vote above has used it up.
             self.steps.exchange.request(STOP)
-        if not outer.has_loops:
-            self.tracked.after_epoch_as_step(self._job.step - self.steps.first)
-        # Epochs without a loop have had no `begin` that would start the watch.
-        if not self._untracked.is_watching:
-            self._watch(None, self._note_state(outer.record, is_finished=False), has_data=True)
-        self._untracked.after_epoch(outer.numbers)
-        # The code after the loop has run, so a name that is still unchanged may be called stale.
-        self.tracked.is_in_epoch = False
+        # As for ordinary steps, the first two show whether gradients accumulate.
+        if not outer.has_loops and self._job.step - self.steps.first <= 2:
+            self.tracked.implicit.after_early_step()
+        # The next epoch gives these names new values, so their variables may serve other ends.
+        self.forgotten.tracked_variables.forget(outer.tracked_before_loop)
+        # After a `break`, the code that follows the loop has run, and may have done the same.
+        if self._job.folder and not is_left:
+            self.forgotten.check()
+        self.tracked.implicit.live.end_epoch(outer.holder_count)
         if not (is_left or is_stopped or outer.done == len(outer.items)):
             return False
         outer.record.end = self._job.step
@@ -502,7 +512,6 @@ class LoopProgram:
         self.outer.pop().release()
         if not self.outer:
             self.steps.is_in_epoch = False
-            self._untracked.end()
             self._epochs.leave_outer_loop()
         return True
 
@@ -564,10 +573,6 @@ class LoopProgram:
             )
         if is_later:  # drop what the code between finished loops has logged and requested
             self.steps.exchange = StepExchange(job.votes)
-
-    def _watch(self, caller: FrameType | None, kept: list[Any], has_data: bool) -> None:
-        """Watch for untracked state, also in the functions that call the enclosing `Run.epochs`."""
-        self._untracked.begin(caller, [outer.caller for outer in self.outer], kept, has_data)
 
     def _folder_key(self) -> tuple[str, int]:
         """Return the key in `_finished_folders`. It has the rank, since ranks may be threads."""
@@ -647,14 +652,13 @@ class LoopProgram:
         # A stop or the end of the data has ended the loop, which a resume cannot see by the total.
         if is_last and not loop.has_ended(job.step):
             loop.end = job.step
-        self._untracked.after_step()
+        if job.folder:
+            self.forgotten.check()
         if is_last and self.outer:
             # The checkpoint comes after the rest of the epoch, when another loop may have the feed.
             self._epochs.record_position(loop)
             self._epochs.replays.end_pass()
             self.tracked.implicit.mark(loop.place, None)
-        elif is_last:
-            self._untracked.end()
         # Two steps, since the first may also shuffle, and so is not typical.
         if made > 2:
             return

@@ -99,15 +99,6 @@ def type_of(value: Any) -> GeneratorType | None:
     return None if cls is random.SystemRandom else next(types, None)
 
 
-def children_spawned(generator: Any) -> int:
-    """Return how many children numpy's `Generator.spawn` has made; 0 for other generators.
-
-    The count is no part of the generator's state, and numpy has no way to set it.
-    """
-    seed_sequence = getattr(getattr(generator, "bit_generator", None), "seed_seq", None)
-    return getattr(seed_sequence, "n_children_spawned", 0)
-
-
 def global_ones(on_gpu: bool = False) -> dict[str, Any]:
     """Return the generators behind the functions of `random`, numpy and, if imported, PyTorch.
 

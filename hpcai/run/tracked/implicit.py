@@ -3,7 +3,8 @@
 That is the libraries' global generators, the flags `requires_grad` and `training` of tracked
 PyTorch objects, and gradients that accumulate over several steps. No `state_dict` has these, yet a
 resume without them trains differently. Each rank has its own, and also its own history of replayed
-loaders. What the steps have not changed is left to the restarted program.
+loaders. live.py adds reducers and schedulers. What the steps have not changed is left to the
+restarted program.
 
 A *stream* is a generator's state, as a tree. A *holder* is a module or a leaf tensor, which has one
 of the flags. A *place* names a loop within `Run.epochs`, or an epoch's start, and a *mark* is the
@@ -15,16 +16,15 @@ on. A *feed* gives a loop its batches (hpcai/run/loaders/), and stores its histo
 from __future__ import annotations
 
 import operator
-import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 from hpcai.comm import votes
-from hpcai.common import log
 from hpcai.common.log import advisory
 from hpcai.run.tracked import arrays, dtensors, generators, gpus, kinds, merging
 from hpcai.run.tracked.generators import CUDA, name_of_gpu
 from hpcai.run.tracked.group import StateRanks
+from hpcai.run.tracked.live import LiveState
 from hpcai.run.tracked.reading import SavedState
 from hpcai.run.tracked.tree import (
     StateNode,
@@ -57,12 +57,6 @@ _WRAPPERS = (
 )
 """The classes whose names for their module `bare_path` removes."""
 
-_FEWER_GPUS_WARNING = (
-    "The checkpoint has the random generators of more GPUs than this rank sees, so dropout may "
-    "draw other numbers than in an uninterrupted run. For a deterministic resume, use as many "
-    "GPUs as before."
-)
-
 
 class ImplicitState:
     """Watches the implicit state from the first loop on.
@@ -73,20 +67,19 @@ class ImplicitState:
 
     def __init__(self, rank_gpus: gpus.RankGpus, warn: Callable[[str], None]) -> None:
         self._gpus = rank_gpus
-        self._warn = warn
         self._given_to_all = ""  # the digest of a stream that all GPUs got (see `_set_generators`)
         self._seeds: dict[str, str] = {}  # a digest of each generator, as the program seeded it
         self.streams = _NOTHING  # the generators in the latest checkpoint
         self._streams_before = _NOTHING  # and at the end of the loop before this one
         self._marks: dict[Any, StateNode] = {}  # and at places within the open epochs
         self._tracked_ids: set[int] = set()  # generators that the program tracks itself
-        self._spawned: dict[str, tuple[Any, int]] = {}  # by path, each with its children so far
         self._first_flags: dict[str, bool] = {}
         self._changed_flags: set[str] = set()
         self._holders: dict[str, Any] = {}  # PyTorch's modules and leaf tensors, by path
         self._versions: list[tuple[Any, int]] = []  # PyTorch's count of each parameter's writes
         self._alike: dict[str, str] = {}  # the digests of generators that all ranks seeded alike
         self.accumulates = False
+        self.live = LiveState(warn)
         self.of_feeds: Callable[[], dict[str, Any]] = dict  # returns more members, by name
 
     def watch(self, trees: Mapping[str, StateNode], is_in_epoch: bool) -> None:
@@ -102,12 +95,6 @@ class ImplicitState:
         self._flags()
         if not is_in_epoch:
             self._streams_before = self.streams
-            # A resume runs the code before this loop again, and so spawns the same children.
-            self._spawned = {
-                path: (source, generators.children_spawned(source))
-                for path, source in sources.items()
-                if id(source) in self._tracked_ids
-            }
         # A frozen tensor gets no gradient, and `_version` raises for an inference tensor.
         self._versions = [(x, x._version) for x in self._tensors().values() if x.requires_grad]
         self._note_seeds()
@@ -163,16 +150,18 @@ class ImplicitState:
         # ranks the record of rank 0 stands for all.
         used = ranks.comm.allreduce_object(set(self._by_slot(drawn.members)), operator.or_)
         tensors = self._tensors() if self.accumulates else {}
-        self._warn_of_unsaved(tensors)
+        gradients = {path: x.grad for path, x in tensors.items() if x.grad is not None}
         state = {
             "generators": {name: present[name] for name in present if name in used},
             "gpus": gpus.offsets(self._gpus_by_slot()),
             "flags": self._flags(),
+            "live": self.live.state(ranks),
             "accumulates": self.accumulates,
-            # The default of 1 also skips a gradient that is None. Sparse ones cannot be saved.
+            # A sparse gradient is stored dense, since the ranks' mean needs equal shapes.
             "gradients": {
-                path: x.grad for path, x in tensors.items() if not getattr(x.grad, "is_sparse", 1)
+                path: x.to_dense() if x.is_sparse else x for path, x in gradients.items()
             },
+            "sparse": {path: x.sparse_dim() for path, x in gradients.items() if x.is_sparse},
         }
         state |= self.of_feeds()
         if not votes.any_true(ranks.comm, any(state.values())):
@@ -185,25 +174,6 @@ class ImplicitState:
         for key, streams in {"before": self._streams_before, **self._marks}.items():
             members[key] = streams._replace(members=self._by_slot(streams.members))
         return on_host(tree._replace(members=members))
-
-    @advisory()
-    def _warn_of_unsaved(self, tensors: Mapping[str, Any]) -> None:
-        """Warn of state for which a checkpoint has no place. `tensors` accumulate gradients."""
-        for path, x in tensors.items():
-            # `zero_grad(set_to_none=False)` leaves a sparse gradient without entries.
-            if x.grad is not None and x.grad.is_sparse and x.grad._nnz():
-                self._warn(
-                    f"The accumulated sparse gradient of {path} cannot be saved, so the first "
-                    "update after a resume lacks it. Accumulate within one step of the run, or "
-                    "pass sparse=False."
-                )
-        for path, (generator, children) in self._spawned.items():
-            if generators.children_spawned(generator) != children:
-                self._warn(
-                    f"The loop calls {path}.spawn(), whose count is not saved, so a resume repeats "
-                    "earlier random numbers. Seed each child from the stream instead: "
-                    f"np.random.default_rng({path}.integers(2**63))."
-                )
 
     def begin_resume(self, saved: SavedState) -> None:
         """Read which GPUs the rank had, before the first array is placed on one. Collective."""
@@ -261,6 +231,9 @@ class ImplicitState:
         members = {
             key: node for key, node in reference.tree.members.items() if MARK not in str(key)
         }
+        live = members.pop("live", _NOTHING)
+        trees = [record.tree.members.get("live", _NOTHING) for record in records]
+        ranks.on_all(lambda: self.live.restore(ranks, saved.ranks, live, trees))
         likes = {path_of(NAME, path): x for path, x in self._tensors().items()}
         # A DTensor's gradient is stored once, as a full array, so it needs no mean.
         distributed = dtensors.within(members["gradients"], NAME)
@@ -281,11 +254,7 @@ class ImplicitState:
             )
         members["gradients"] = dtensors.placed(members["gradients"], NAME, likes, saved)
 
-        saved_streams = members.pop("generators")
-        streams = dict(self._by_number(saved_streams).members)
-        # `_by_number` has dropped the slots for which this rank has no GPU.
-        if len(streams) < len(saved_streams.members) and ranks.rank == 0:
-            log.warn(_FEWER_GPUS_WARNING)
+        streams = dict(self._by_number(members.pop("generators")).members)
         self.streams = self._by_number(reference.tree.members["generators"])
         self._streams_before = self._by_number(members.pop("before"))
         members["seeds"] = self._by_number(members["seeds"])
@@ -305,6 +274,8 @@ class ImplicitState:
             if (grad := state["gradients"].get(path, grads.get(bare_path(path)))) is not None:
                 # The gradient was restored on the CPU, and PyTorch refuses one on another device.
                 holder.grad = grad.to(holder.device)
+                if dims := unwrapped(state.get("sparse", {})).get(bare_path(path)):
+                    holder.grad = holder.grad.to_sparse(dims)
 
     def _of_other_wrappers(self, saved: Mapping[str, Any]) -> dict[str, Any]:
         """Return, by bare path, the saved values whose holders may have another path now.
@@ -412,25 +383,6 @@ class ImplicitState:
 def digest_of(value: Any) -> str:
     """Return a digest of a value, such as a random generator."""
     return digest_of_tree(kinds.describe(value, ""))
-
-
-@advisory()
-def warn_of_cupy(variables: Mapping[str, Any]) -> None:
-    """Warn of cupy's generators. Their state cannot be saved, so a resume starts them again."""
-    # cupy adds a GPU's global generator to this dict at its first use.
-    if getattr(sys.modules.get("cupy.random._generator"), "_random_states", {}):
-        log.warn(
-            "cupy's global generator cannot be saved, so a resume draws other random numbers. "
-            "Seed it in each step: cupy.random.seed(run.step * run.comm.size + run.comm.rank)."
-        )
-    classes = ("Generator", "RandomState")
-    for name, value in variables.items():
-        if type(value).__name__ in classes and type(value).__module__.startswith("cupy."):
-            log.warn(
-                f"cupy's generator {name} cannot be saved, so it repeats its random numbers after "
-                "a resume. If the steps draw from it, create it in each step, as in "
-                "cupy.random.default_rng(run.step * run.comm.size + run.comm.rank)."
-            )
 
 
 def _of_gpus(names: Iterable[Any]) -> list[str]:

@@ -12,38 +12,37 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.reduce import GradientReducer
+from hpcai.reduce import SavedReducer, saved
 from hpcai.run.tracked import kinds
 from hpcai.run.tracked.group import StateRanks
 from hpcai.run.tracked.tree import StateNode
 
 
-def describe(reducer: GradientReducer, name: str) -> StateNode:
-    """Return the tree of a reducer's state.
+def stored(state: SavedReducer) -> dict[str, Any]:
+    """Return a reducer's state as checkpoints hold it.
 
     `meta` becomes an array, since only arrays are stored once if they are equal on all ranks. Plain
     values would be repeated in every rank's record.
     """
-    saved = reducer.save()
-    meta = np.frombuffer(json.dumps(saved.meta).encode(), np.uint8)
-    return kinds.describe({"meta": meta, "shared": saved.shared, "own": saved.own}, name)
+    return state._asdict() | {"meta": np.frombuffer(json.dumps(state.meta).encode(), np.uint8)}
 
 
-def read(
-    reducer: GradientReducer, ranks: StateRanks, reference: StateNode, records: Sequence[StateNode]
-) -> Any:
-    """Return what `reducer.restore` takes, given the trees from SavedState.records.
+def opened(tree: StateNode) -> SavedReducer:
+    """Return the state in a tree of `stored`."""
+    state = kinds.restore(None, tree)
+    return SavedReducer(json.loads(state["meta"].tobytes()), state["shared"], state["own"])
+
+
+def dealt(ranks: StateRanks, reference: SavedReducer, records: Sequence[StateNode]) -> SavedReducer:
+    """Return this rank's share of the saved residuals, given the trees from SavedState.records.
 
     `meta` and `shared` are equal in all records. They are taken from `reference`, since with more
     ranks than before, some ranks have no `records`.
 
     Raises: CheckpointError.
     """
-    state = kinds.restore(None, reference)
-    meta = json.loads(state["meta"].tobytes())
 
     def read_own(saved_rank: int) -> Any:
-        record = records[saved_rank // ranks.size]  # this rank has every `size`-th record
-        return kinds.restore(None, record.members["own"])
+        return opened(records[saved_rank // ranks.size]).own  # this rank has every `size`-th record
 
-    return reducer.read(meta, state["shared"], read_own)
+    return saved.read(reference.meta, reference.shared, read_own, ranks.comm)

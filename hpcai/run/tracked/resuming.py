@@ -229,14 +229,14 @@ class Resumption:
         reference, records = self.saved.records(name)
         trees = [record.tree for record in records]
         loaded = self._ranks.on_all(
-            lambda: reducers.read(reducer, self._ranks, reference.tree, trees)
+            lambda: reducers.dealt(self._ranks, reducers.opened(reference.tree), trees)
         )
 
         def apply() -> Any:
             reducer.restore(loaded)
             return reducer
 
-        # No initial digests: `reducer.read` checks the fit, in place of structure.py.
+        # No initial digests: `reducers.dealt` checks the fit, in place of structure.py.
         return Restoration(apply, [])
 
     def _read_sharded(self, name: str, axis: int, current: StateNode) -> SavedTree:

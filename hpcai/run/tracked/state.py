@@ -5,9 +5,7 @@ restores each name when it is tracked, finished loops are skipped, and the code 
 again. At the loop that wrote the checkpoint, `seal` undoes what that code has changed a second
 time, and ends the resume.
 
-A name is *rebound* if it gets another object, as in each step of a JAX loop. It is *stale* if the
-loop works on a new object that `track` never got, so that checkpoints hold the first value. The
-*trial* is a capture before the first step, so that state which cannot be saved fails early.
+A name is *rebound* if it gets another object, as in each step of a JAX loop.
 
 A declaration *is own* if each rank has a full value of its own: per-rank state, or a reducer. A
 *branch* is a new run that begins at another run's checkpoint. `is_in_epoch` says that a loop lies
@@ -19,7 +17,6 @@ different orders.
 
 from __future__ import annotations
 
-import operator
 from collections.abc import Callable, Collection, Mapping, Sequence, Sized
 from functools import partial
 from typing import Any, NamedTuple
@@ -35,7 +32,7 @@ from hpcai.common.xp import Array, bfloat16
 from hpcai.errors import CheckpointError, HpcaiError, UsageError
 from hpcai.reduce import GradientReducer
 from hpcai.run.state import Capture
-from hpcai.run.tracked import dtensors, implicit, kinds, merging, reducers, structure, unsaved
+from hpcai.run.tracked import dtensors, implicit, kinds, merging, reducers, structure
 from hpcai.run.tracked.declarations import Declaration, Declared, is_sharded_object, sharded
 from hpcai.run.tracked.gpus import RankGpus
 from hpcai.run.tracked.group import StateRanks
@@ -43,8 +40,6 @@ from hpcai.run.tracked.reading import SavedState
 from hpcai.run.tracked.recovering import StateCopy, loader_within
 from hpcai.run.tracked.resuming import Restoration, Resumption
 from hpcai.run.tracked.tree import (
-    ARRAY,
-    PLAIN,
     StateNode,
     array_leaves,
     describe_array,
@@ -127,14 +122,10 @@ class TrackedState:
         self._has_read_checkpoint = False
         self._resumption: Resumption | None = None
         self._copy: StateCopy | None = None
-        self._replaced: set[str] = set()  # the names given to `replace` since the steps began
         self._rebound: set[str] = set()  # the names that got another object, in earlier starts too
-        self._first_step: int | None = None  # the step of the trial
-        self._first_digests: dict[str, str] = {}  # at the trial; emptied once they are compared
         self._restored: dict[str, _Restored] = {}  # until the loop of the checkpoint
         self._warn = warn
         self._has_looped = False
-        self.is_in_epoch = False  # the rest of an epoch may yet change what its steps do not
         self._began_with_nan = False
         self._had_nan: bool | None = None  # at the latest capture; None before the first
 
@@ -264,7 +255,6 @@ class TrackedState:
         if value is not self.values[name]:
             self._rebound.add(name)
         self.values[name] = value
-        self._replaced.add(name)
 
     def note_restored(self) -> None:
         """Note each restored name's value, once, when it reaches its first loop. Collective.
@@ -282,7 +272,6 @@ class TrackedState:
         objects checkpoints hold, and so need no warning.
         """
         self._has_looped = True
-        self.is_in_epoch = is_in_epoch
         self.note_restored()
         # A reducer's tree is made of what it saves, and has no objects of the program to watch.
         names = [name for name in self.values if self._declarations[name].spread != "a reducer"]
@@ -324,18 +313,10 @@ class TrackedState:
             self._undo_repeated_changes(variables, is_in_epoch)
             self.implicit.restore(resumption.saved, self.ranks, is_branch)
             self.gpus.end_resume()
-            if self.ranks.rank == 0:
-                implicit.warn_of_cupy(variables)
-            for name in self.values if self.ranks.rank == 0 else ():
-                if saved := resumption.saved.index[name].get("unsaved"):
-                    # A new tree would call `state_dict`, which may be collective, on one rank.
-                    unsaved.warn_of_changes(saved, unsaved.in_tree(self._restored[name].tree, name))
             # A name stays rebound in later checkpoints, even if this start never rebinds it.
             self._rebound.update(filter(resumption.was_rebound, self.values))
         self._resumption = None
         self._restored.clear()
-        # Only a `replace` within the loop shows that the loop keeps a name up to date.
-        self._replaced.clear()
 
     def after_early_step(self, made: int, is_saved: bool) -> None:
         """Check a loop's first or second step, which is number `made` of this start. Collective.
@@ -355,16 +336,10 @@ class TrackedState:
         if made == 1 and is_saved:
             self._checked_trees()  # only its checks matter here
 
-    def after_epoch_as_step(self, made: int) -> None:
-        """End an epoch that has no inner loop, and so counts as a step.
-
-        The first such epoch has run before the trial, so the trial's digests are not those of the
-        first values, and cannot show that a name is stale.
-        """
-        self._first_digests = {}
-        # As for ordinary steps, the first two show whether gradients accumulate.
-        if made <= 2:
-            self.implicit.after_early_step()
+    def all_digests(self) -> set[str]:
+        """Return a digest of each array that a checkpoint would hold now. Collective."""
+        trees = self.ranks.on_all(lambda: [self._tree(name) for name in sorted(self.values)])
+        return {_digest(x) for tree in trees for x in array_leaves(tree, "").values()}
 
     def equals(self, name: str, value: Any) -> bool:
         """Return whether a value has the content of a name's present one. Not collective.
@@ -507,7 +482,6 @@ class TrackedState:
         names = sorted(self.values)
         declarations = self._declarations
         trees, path_digests = self._checked_trees()
-        self._warn_of_stale(step, trees, path_digests)
         layout = StateLayout(ranks)
         about_names = {}
         for name in names:
@@ -538,7 +512,6 @@ class TrackedState:
                 "rebound": name in self._rebound,
                 "objects": objects,
                 "settings": initial.settings,
-                "unsaved": unsaved.digests(unsaved.in_tree(tree, name)),
             }
         if own := self.implicit.tree(ranks):
             common = ranks.common(digests(own, implicit.NAME))
@@ -578,10 +551,6 @@ class TrackedState:
         """
         assert self._copy is not None
         self.ranks = StateRanks(comm)
-        if votes.any_true(comm, not self._first_digests):
-            # The failure may have come while the ranks compared these digests. If only some ranks
-            # still had them, only those would enter the all-reduce of `_warn_of_stale`.
-            self._first_digests = {}
         self.values.update(self._copy.restore(self.ranks, self.gpus))
 
     def _checked_trees(self) -> tuple[dict[str, StateNode], dict[str, dict[str, str]]]:
@@ -667,7 +636,7 @@ class TrackedState:
                     f"{name}: expected a reducer of the run's {counted(comm.size, 'rank')}, got "
                     "one of other ranks; give both the same comm"
                 )
-            return reducers.describe(value, name)
+            return kinds.describe(reducers.stored(value.save()), name)
         if is_sharded_object(value) and not _has_same_ranks(value.comm, comm):
             raise UsageError(
                 f"{name}: expected state of the run's ranks, got state of other ranks; give both "
@@ -758,59 +727,6 @@ class TrackedState:
             )
         raise UsageError(f"{difference}; {advice.format(name=name)}")
 
-    def _warn_of_stale(
-        self, step: int, trees: dict[str, StateNode], path_digests: dict[str, dict[str, str]]
-    ) -> None:
-        """Warn of names that have neither changed nor been replaced up to the first checkpoint.
-
-        The first call, the trial, records the digests. The first call after a step compares them.
-        A resumed run records none, since the names of a finished phase rightly stay as they are.
-        Collective.
-        """
-        if self._first_step is not None:
-            was_compared = not self._first_digests
-            # Compare only once, and only after a step. Within an epoch, wait for its end: the code
-            # after the inner loop may yet change a name, such as the best loss.
-            if was_compared or step <= self._first_step or self.is_in_epoch:
-                return
-        present_digests = {
-            name: self._watched_digest(name, tree, path_digests[name])
-            for name, tree in trees.items()
-        }
-        if self._first_step is None:
-            self._first_step = step
-            self._first_digests = {} if step else present_digests
-            return
-        unchanged = {
-            name
-            for name, digest in present_digests.items()
-            if digest and digest == self._first_digests.get(name)
-        }
-        unchanged -= self._replaced | self._rebound
-        # A name is stale only if it has changed on no rank.
-        stale = sorted(self.ranks.comm.allreduce_object(unchanged, operator.and_))
-        self._first_digests = {}
-        # With gradient accumulation, the first update may still lie ahead.
-        if stale and not self.implicit.accumulates:
-            self._warn(
-                f"{name_list(stale)} did not change in {counted(step - self._first_step, 'step')}, "
-                "so checkpoints hold the first value, and a resume starts from it. If the loop "
-                f"assigns a new object, as x = x + 1 does, call run.track({stale[0]}=...) with it "
-                "in each step."
-            )
-
-    @advisory(str)
-    def _watched_digest(self, name: str, tree: StateNode, by_path: dict[str, str]) -> str:
-        """Return a digest of what a loop should change in a name; "" if there is nothing."""
-        spread = self._declarations[name].spread
-        # A reducer that does not compress has no state to change.
-        if spread == "a reducer":
-            return ""
-        if spread == "sharded" or dtensors.within(tree, name):  # `by_path` lacks their values
-            by_path = digests(tree, name)
-        paths = _watched_paths(tree, name)
-        return digest_of_all({path: by_path[path] for path in paths}) if paths else ""
-
 
 def _digest(value: Any) -> str:
     """Return a digest of a value; "" if it cannot be tracked."""
@@ -866,16 +782,3 @@ def _apply(name: str, restoration: Restoration) -> Any:
         raise CheckpointError(
             f"{name} does not take its state from the checkpoint: {one_line(error)}"
         ) from error
-
-
-def _watched_paths(tree: StateNode, name: str) -> list[str]:
-    """Return the paths of which a loop should change one: arrays, or an immutable's members.
-
-    Plain values in a mutable container, such as settings, may rightly stay the same, and so may an
-    unused generator. A key of JAX is immutable, so a loop must replace it.
-    """
-    if tree.kind in (PLAIN, "tuple", "namedtuple"):
-        return [path for path, _ in nodes(tree, name)]
-    if tree.kind not in (ARRAY, kinds.KEY) and kinds.KINDS[tree.kind].is_random:
-        return []
-    return [path for path, node in nodes(tree, name) if node.kind == ARRAY]

@@ -36,6 +36,7 @@ from hpcai.reduce import (
     checked_codec,
     codec_table,
     dealt,
+    holders,
     move_outside,
     owner_chunk,
     pack_spans,
@@ -129,6 +130,10 @@ class ParameterReducers:
                 error_feedback=make.feedback,
                 seed=make.seed,
             )
+        else:
+            holders.add(self)
+        self.holder = self._engine if self._has_engine else self  # see reduce/engine/live.py
+        self.calls = 0
 
     def buckets(self, parameters: Container[torch.Tensor]) -> list[list[torch.Tensor]]:
         """Return these parameters in buckets, the model's last first."""
@@ -151,6 +156,7 @@ class ParameterReducers:
         """Replace the gradients of some parameters by their means. Collective."""
         comm = self._enter()
         if not self._has_engine:
+            self.calls += 1
             _take_over_levels(comm)
             for parameter, x in gradients.items():
                 if x.size >= max(1, self._min_elements):
@@ -158,10 +164,11 @@ class ParameterReducers:
                 else:
                     comm.allreduce(x, "mean")
             return
-        if comm is not self._comm:  # after a failure the ranks may have made different calls
+        # After a failure the ranks may have made different calls.
+        if self._comm not in (None, comm):
             state = self._engine.state()
             self._engine.restore(EngineState(shapes=state.shapes, residuals=state.residuals))
-            self._comm = comm
+        self._comm = comm
         if self._loaded:
             self._engine.restore(self._engine_state(comm))
             self._loaded = {}

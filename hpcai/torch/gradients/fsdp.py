@@ -18,7 +18,14 @@ from hpcai.common.text import short_repr
 from hpcai.common.xp import Array, namespace
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.ops import foreign
-from hpcai.reduce import FOR_SHARDS, BucketCompression, BucketReducer, advice, bucket_reducers
+from hpcai.reduce import (
+    FOR_SHARDS,
+    BucketCompression,
+    BucketReducer,
+    advice,
+    bucket_reducers,
+    holders,
+)
 from hpcai.torch.backend.calls import has_no_values
 from hpcai.torch.backend.group import ProcessGroupHpcai
 from hpcai.torch.backend.tensors import array
@@ -74,9 +81,10 @@ class ShardedHook:
         self._compress = compress
         self._smallest = smallest
         self._seed = seed
-        self._calls = 0
+        self.calls = 0
         self._choice = ""
         self._reducers: dict[int, BucketReducer] = {}
+        holders.add(self)
 
     def allocate(self, size: Sequence[int], **options: Any) -> torch.Tensor:
         """Return a buffer for PyTorch."""
@@ -151,9 +159,9 @@ class ShardedHook:
         else:
             x = x.float() if x.is_cpu else x  # a GPU's kernels take 16 bits as they are
             reducer = self._reducers.get(n) or self._new_reducer(FOR_SHARDS[codec], n, comm.size)
-            reducer.steps = self._calls
+            reducer.steps = self.calls
             reducer.reduce(_view(x), comm)
-            self._calls += 1
+            self.calls += 1
         factor = 1 if op == dist.ReduceOp.AVG else comm.size
         if op == dist.ReduceOp.PREMUL_SUM:
             factor *= op.__getstate__()[1]
@@ -173,7 +181,7 @@ class ShardedHook:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of stochastic rounding and of "auto", which is equal on all ranks."""
-        return {"calls": self._calls, "choice": self._choice}
+        return {"calls": self.calls, "choice": self._choice}
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         """Continue from `state_dict`, on any number of ranks. Raises: CheckpointError."""
@@ -181,6 +189,6 @@ class ShardedHook:
             raise CheckpointError(
                 f"expected the state of a sharded model's hook, got {short_repr(list(saved))}"
             )
-        self._calls = saved["calls"]
+        self.calls = saved["calls"]
         self._choice = saved["choice"]
         self._reducers.clear()

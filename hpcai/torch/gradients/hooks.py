@@ -143,6 +143,7 @@ class Hook:
         self._skips_buckets = getattr(model, "skip_all_reduce_unused_params", False)
         self._group = group
         self._compressed = compressed
+        self.holder = compressed.holder
         compressed.caller = Caller(group.queue.overlaps, is_symmetric=True)
         self._is_uncompressed = plain
         self._buckets = BucketMover(model)

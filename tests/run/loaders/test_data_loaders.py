@@ -182,7 +182,7 @@ def test_accumulated_gradients_and_buffers_are_averaged_on_other_ranks(tmp_path)
 
 
 @pytest.mark.parametrize("sparse", [False, True])
-def test_accumulated_gradients_are_saved_or_warned_of(tmp_path, capsys, sparse):
+def test_accumulated_gradients_are_saved(tmp_path, sparse):
     def body(run, make):
         model = run.track(model=torch.nn.Embedding(2, 1, sparse=sparse))
         for _ in run.steps(2):
@@ -190,8 +190,7 @@ def test_accumulated_gradients_are_saved_or_warned_of(tmp_path, capsys, sparse):
             model(torch.tensor(0)).sum().backward()
 
     start(tmp_path, body, leave_at=0)
-    assert capsys.readouterr().err.count("sparse gradient of model.weight") == sparse
-    assert start(tmp_path, body) == [False, not sparse]
+    assert start(tmp_path, body) == [False, True]
 
 
 def test_an_attribute_named_module_has_flags_and_gradients_of_its_own(tmp_path):
@@ -677,19 +676,17 @@ def test_arguments_that_are_not_obeyed_are_named(capsys, argument):
     assert f"{name}={value} is ignored" in capsys.readouterr().err
 
 
-def test_forgotten_optimizers_and_averages_are_named(tmp_path, capsys):
+def test_forgotten_averages_are_named(tmp_path, capsys):
     def body(run, make):
         self = types.SimpleNamespace(average=torch.nn.Linear(1, 1))
         model, teacher = torch.nn.Linear(1, 1), torch.nn.Linear(1, 1)
         wrapper = torch.nn.Sequential(model)
-        adam = torch.optim.Adam([model.weight])
         sgd = torch.optim.SGD([model.bias], 0.1)
         ema = {"bias": torch.zeros(1)}
         run.track(model=model)
         for epoch in run.epochs(3):
             for x in run.batches([torch.ones(1)]):
                 (wrapper(x) - teacher(x)).backward()
-                adam.step()
                 sgd.step()
                 ema["bias"] = ema["bias"] + model.bias.detach()
             if epoch == 2:
@@ -697,4 +694,4 @@ def test_forgotten_optimizers_and_averages_are_named(tmp_path, capsys):
 
     start(tmp_path, body)
     named = re.findall(r"No checkpoint holds (\S+),", capsys.readouterr().err)
-    assert sorted(named) == ["adam", "ema", "self.average"]
+    assert sorted(named) == ["ema", "self.average"]

@@ -370,17 +370,11 @@ def shuffles_in_place(run, make):
         [make(batch) for batch in run.batches(order)]
 
 
-def draws_from_its_own_generator(run, make):
-    rng = random.Random(0)
+def forgets_its_best(run, make):
+    best = float("inf")
     for _ in run.epochs(3):
-        [make(batch) for batch in run.batches([rng.random()] * 2)]
-
-
-def forgets_its_rate(run, make):
-    rate = 8
-    for _ in run.epochs(3):
-        [make(rate) for _ in run.batches([1, 2])]
-        rate //= 2
+        [make(batch) for batch in run.batches([1, 2])]
+        best = min(best, 1)
 
 
 def breaks_before_the_loop(run, make):
@@ -399,8 +393,7 @@ def breaks_before_the_loop(run, make):
         (counts_from_now, "not from run.step"),
         (enumerates, "Use run.epoch as the index"),
         (shuffles_in_place, "may repeat and skip samples"),
-        (draws_from_its_own_generator, "No checkpoint holds rng"),
-        (forgets_its_rate, "No checkpoint holds rate"),
+        (forgets_its_best, "No checkpoint holds best"),
         (breaks_before_the_loop, "decide on a break after the loop"),
     ],
 )

@@ -4,6 +4,7 @@ import functools
 import itertools
 import os
 import random
+import re
 import tempfile
 import weakref
 from pathlib import Path
@@ -447,22 +448,15 @@ def test_on_more_ranks_streams_stay_equal_or_different(comm, tmp_path, former):
 
 def test_state_that_no_checkpoint_holds_is_named(tmp_path, capsys):
     def body(run, make):
-        lost, kept, idle = map(np.random.default_rng, range(3))
-        batches = (number for number in range(9))
-        run.track(kept=kept, weights=[idle.random()])
-        total = 0
-        steps = run.steps(2)
-        for _, batch in zip(steps, batches, strict=False):
+        total, idle = 0, 0
+        loader = hpcai.data.loader(tmp_path / "x.npy", 2, run.comm, workers=0)
+        for _, batch in zip(run.steps(2), loader, strict=False):
             total += 2
-            make(batch + total + lost.random() + kept.random())
+            make(len(batch) + total + idle)
 
-    start(tmp_path, body, 2)
-    cost = "so a resume resets this variable and may train differently. To save it,"
-    assert [line.partition("holds ")[2] for line in capsys.readouterr().err.splitlines()] == [
-        f"total, {cost} keep it in a dict that you pass to run.track(), or count with run.step.",
-        f"lost, {cost} pass it to run.track().",
-        f"batches, {cost} loop over run.batches(batches).",
-    ]
+    np.save(tmp_path / "x.npy", np.arange(10))
+    start(tmp_path / "run", body, 2)
+    assert re.findall(r"No checkpoint holds (\w+),", capsys.readouterr().err) == ["loader", "total"]
 
 
 def test_training_on_without_the_restored_arrays_gets_a_warning(tmp_path, capsys):

@@ -91,12 +91,3 @@ def test_added_arrays_follow_the_rank_to_another_gpu(tmp_path):
     variables = torch_cuda.environment(devices=3)
     _, out, err = command.run(1, tmp_path, program=("-c", ON_ONE_GPU), **variables)
     assert "[2, 2, 2]" in out, err
-
-
-def test_resume_names_a_generator_that_begins_again(tmp_path, capfd):
-    generator_class = library("cupy").random.RandomState
-    noise = generator_class.__new__(generator_class)  # noqa: F841 (cuRAND is not simulated)
-    for steps in (1, 2):
-        with hpcai.Run(tmp_path, comm=hpcai.comm.alone()) as run:
-            list(run.steps(steps))
-        assert ("cupy's generator noise cannot be saved" in capfd.readouterr().err) == (steps == 2)

@@ -248,27 +248,6 @@ def test_readers_of_models_refuse_tracked_state_by_name(tmp_path):
             read()
 
 
-def test_state_that_never_changes_gets_one_warning(tmp_path, capsys):
-    def program(comm):
-        with opened(tmp_path, comm, checkpoint_steps=2) as run:
-            params, count, live, _, _ = run.track(
-                params=[np.zeros(2)], count=0, live=np.zeros(2), same=1, rng=random.Random(0)
-            )
-            own, part = run.track(own=hpcai.per_rank(np.zeros(1)), part=hpcai.sharded(np.zeros(1)))
-            run.track(count=0, unused=np.random.RandomState(0), reducer=hpcai.GradientReducer(comm))
-            for _ in run.steps(6):
-                params = [params[0] + 1]
-                count += 1
-                live += 1
-                own += comm.rank
-                part += comm.rank
-                run.track(same=1)
-
-    on_ranks(3, program)
-    (warning,) = capsys.readouterr().err.splitlines()
-    assert warning.startswith("hpcai: warning: count, params did not change in 2 steps")
-
-
 def test_a_replaced_value_keeps_its_declaration(tmp_path):
     def step(state, number, comm):
         return {"x": hpcai.per_rank(comm.rank) if number else 7}

@@ -176,20 +176,6 @@ def test_one_dict_under_two_keys_comes_back_as_two_of_whatever_class(tmp_path):
     assert train(tmp_path, 1, make, no_step, 1) == [{"x": scores}]
 
 
-@pytest.mark.parametrize("spawns", [False, True])
-def test_steps_that_spawn_from_a_tracked_generator_are_warned_of(tmp_path, capsys, spawns):
-    def make(comm):
-        rng = np.random.default_rng(0)
-        rng.spawn(2)  # a restarted program does this again
-        return {"rng": rng}
-
-    def step(state, number, comm):
-        (state["rng"].spawn(1)[0] if spawns else state["rng"]).random()
-
-    train(tmp_path, 2, make, step, 3, checkpoint_steps=1)
-    assert capsys.readouterr().err.count("rng.spawn()") == spawns
-
-
 def test_a_run_without_state_resumes_its_step(tmp_path):
     numbers = []
     for total in (2, 3):
