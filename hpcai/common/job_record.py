@@ -43,7 +43,7 @@ class JobRecord(NamedTuple):
         directory, checkpoint: where it saves, and its newest checkpoint.
         began, saved: its step when it began in that allocation, and that of the checkpoint.
         training: its number among the program's trainings, from 0.
-        can_resume: False if it was told never to resume.
+        can_resume: False if it never resumes, or only if the user asks.
 
     Of the last allocation:
         is_supervised: whether job.sh decides on a requeue. In other scripts the exit code does.
@@ -51,10 +51,13 @@ class JobRecord(NamedTuple):
         has_begun, has_finished: whether any training has begun, and the last one has finished.
         has_progressed: whether the job has got further; see run/queue/requeue.py.
         has_repeated: whether it has only trained steps again that it had saved.
+        stale_stop: the version of the file of --save-command before its first launch.
 
     Of the job:
         finished: digests of the directories in which trainings have finished.
         idle_allocations: how many have reached their time limit since the last progress.
+        is_resumable: whether it has had a training before, or has ended with 85.
+        stale_done: the version of the file of --done-when before the first launch.
         was_preempted: whether Slurm has ever preempted it.
         final_code: its exit code, if it has ended since; else -1.
     """
@@ -73,6 +76,9 @@ class JobRecord(NamedTuple):
     has_repeated: bool = False
     finished: tuple[str, ...] = ()
     idle_allocations: int = 0
+    is_resumable: bool = False
+    stale_done: str = ""
+    stale_stop: str = ""
     was_preempted: bool = False
     final_code: int = -1
 
@@ -150,7 +156,7 @@ class PatternRecord(NamedTuple):
     """What jobs have seen of the checkpoints that match a pattern.
 
     Attributes:
-        job, command: the last job's $HPCAI_JOB_FILE, and a digest of its command line.
+        job: the last job's $HPCAI_JOB_FILE, unless that job has finished.
         is_running: whether a program has run since, so that a change is probably its work.
         seen, contents: the version and the fingerprint of each checkpoint, the newest last.
         reuses_names: whether the program was seen to overwrite a numbered checkpoint.
@@ -161,7 +167,6 @@ class PatternRecord(NamedTuple):
     """
 
     job: str = ""
-    command: str = ""
     is_running: bool = False
     seen: tuple[str, ...] = ()
     contents: tuple[str, ...] = ()

@@ -119,8 +119,6 @@ class Job:
         self._saved_with_mark = False
         location = "" if self.folder is None else str(self.folder.location)
         self._requeue = RequeueGuard(location, HOW_TO_RESUME, comm.rank)
-        # A program that never resumes, catches the stop and exits with 0 has used the signal as a
-        # time budget. job.sh must not requeue that program.
         self._requeue.can_resume = settings.resume != "never"
         # A start at step 0 from the last allocation's weights is progress, and no repetition.
         self._requeue.weights = weights
@@ -163,8 +161,7 @@ class Job:
                 try:
                     yield self
                 except BaseException as error:
-                    if isinstance(error, Preempted):
-                        self._requeue.conclude(error)
+                    self._requeue.abandon(error)
                     # Not after a stall or a failed rank: those frames keep buffers alive into which
                     # a late message may still arrive.
                     if isinstance(error, Preempted | CheckpointError | DataError | UsageError):
@@ -396,6 +393,7 @@ class Job:
         A new rank 0 takes over locks, files and messages, and writes the missing metrics.
         """
         self.comm = self.events.comm = comm
+        self._requeue.switch_to(comm.rank)
         self.step = step
         # The failure may have interrupted a save on some ranks only. So all ranks forget it, and
         # save again if a checkpoint is due; the saver skips one that is complete.

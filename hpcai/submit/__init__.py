@@ -14,7 +14,6 @@ In the job, bash runs the commands, and Python decides:
     plan.py        launcher, binding and device; from allocation.py, launchers.py and library.py
     supervise.py   gathers the facts for decision.py, and keeps the job's record
     decision.py    finish, retry or requeue
-    finished.py    whether the trainer has made all its steps
     restart.py     --checkpoints: from which one a program restarts, and when it falls back
     search.py      which checkpoint is the newest; globbing.py expands the pattern
     writing.py     whether a checkpoint is being written, so that a kill must wait

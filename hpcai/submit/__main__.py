@@ -32,7 +32,7 @@ from typing import NamedTuple
 
 from hpcai.comm import ALGORITHM_NAMES
 from hpcai.common import commands, environment, files, torch_options
-from hpcai.common.arguments import integer, local_file, local_path, split_at_dashes
+from hpcai.common.arguments import integer, local_file, local_path, nonempty, split_at_dashes
 from hpcai.common.options import flag, option
 from hpcai.common.text import counted, one_line
 from hpcai.common.version import PACKAGE_DIR
@@ -118,6 +118,12 @@ class SubmitOptions:
         "a line of bash that makes your program save, as in 'touch STOP'; the program must delete "
         "such a file (default: none)",
         metavar="COMMAND",
+    )
+    done_when: str | None = option(
+        None,
+        "a file that your program writes when it has finished; without it the job is not complete",
+        nonempty,
+        metavar="FILE",
     )
     check_resume: bool = option(
         False, "do not train: measure in one short job whether `-- hpcai torch ...` resumes exactly"
@@ -221,10 +227,11 @@ def _training(args: SubmitOptions, training: list[str]) -> _Submission:
             "--log-dir: expected a program after --, got options of hpcai.train; give --run-dir "
             "after -- instead"
         )
-    if args.checkpoints:
+    if args.checkpoints or args.done_when:
+        name = "--checkpoints" if args.checkpoints else "--done-when"
         raise UsageError(
-            "--checkpoints: expected a program after --, got options of hpcai.train, which "
-            "resumes by itself; leave --checkpoints out"
+            f"{name}: expected a program after --, got options of hpcai.train, which keeps its "
+            f"own record; leave {name} out"
         )
     runs = sweep.runs(training, args.sweep)
     base_options = read_options(training)
@@ -275,6 +282,8 @@ def _program(args: SubmitOptions, command: list[str]) -> _Submission:
     # After script.program, which refuses texts such as a NUL that the checks would hand to bash.
     if job.checkpoints:
         notes += pattern.check(job)
+    if job.done_when:
+        pattern.require_own(job, "done_when")
     checks.check_program(folder, args.time, args.signal_seconds)
     return _Submission(job, "program", text, [*notes, *gpu_notes])
 
@@ -552,6 +561,7 @@ def _job(
         restart_args=torch_options.split_arguments(args.restart_args),
         save_signal=args.save_signal,
         save_command=args.save_command,
+        done_when=args.done_when or "",
         fills_command=args.fill_command,
         resubmits=args.resubmit,
     )

@@ -5,7 +5,8 @@ gives the answer, and for a requeue the first of OBSTACLES overrides it. The man
 from these rows.
 
 Lost work is the costliest failure. Next comes a job that is called complete and is not, and only
-then a wasted allocation. So a job is requeued when in doubt.
+then a wasted allocation. So after any interruption exit code 0 needs the program's own *word*: the
+file of --done-when, or else a training's record that it has finished.
 
 To *finish* is to end the job, to *retry* is to launch the ranks again in this allocation, and to
 *requeue* is to ask for another allocation. A *client* is a training that writes the job's record:
@@ -19,6 +20,9 @@ from typing import Literal, NamedTuple
 
 REQUEUE = 85
 """The exit code by which a program asks for a requeue, and of a job that could not get one."""
+
+UNKNOWN = 86
+"""The exit code of a job whose program has ended with 0, but may not have finished."""
 
 Action = Literal["finish", "retry", "requeue"]
 
@@ -35,22 +39,25 @@ class JobEnd(NamedTuple):
         problem: what has kept the ranks from starting. `code` is then the exit code for it.
 
     From the batch script:
-        is_signaled: whether it got a signal to stop.
-        was_stopped: whether it has asked a program with its own checkpoints to save, or ended it.
-        may_hide_loss: whether this launcher ends with this code also when ranks are lost.
+        is_signaled: whether it or the ranks got a signal to stop.
+        may_hide_loss: whether ranks may have been lost although the launcher ends with this code.
         has_lost_node: whether a node does not answer.
-        is_finished: whether the trainer's files show all its steps; None if that is not known.
+        done_when, is_done: the file of --done-when, and whether this job has written it.
+        stop_file: one that --save-command makes, if it lay there during the whole launch.
 
     From the scheduler:
         scheduler: its name; "" outside a job.
         is_preempted: whether it has begun to preempt the job, and grants it a grace time.
         is_ending: whether it is ending the job anyway. Any requeue is then the scheduler's own.
+        is_unanswered: whether it has not answered, so that the last two facts are unknown.
+        may_be_cancelled: whether it has not answered after TERM, with which a cancellation begins.
         restarts, max_restarts: how often the job was requeued, and may be.
 
     From the record (common/job_record.py):
         client: what the last training of hpcai, Lightning or Trainer did: "stopped" for a signal,
             "finished", or just "began"; "" if there was none.
-        can_resume: False if the stopped training was told never to resume.
+        can_resume: False if that training never resumes, or only if the user asks.
+        is_resumable: whether the job has had a training before, or has ended with 85.
         idle_time_limits, max_idle: the time limits reached since the last progress, this one
             included; and how many end the job.
         no_progress: what to tell the user then.
@@ -65,17 +72,21 @@ class JobEnd(NamedTuple):
     code: int | None = 0
     problem: str = ""
     is_signaled: bool = False
-    was_stopped: bool = False
     may_hide_loss: bool = False
     has_lost_node: bool = False
-    is_finished: bool | None = None
+    done_when: str = ""
+    is_done: bool = False
+    stop_file: str = ""
     scheduler: str = "Slurm"
     is_preempted: bool = False
     is_ending: bool = False
+    is_unanswered: bool = False
+    may_be_cancelled: bool = False
     restarts: int = 0
     max_restarts: int = 100
     client: str = ""
     can_resume: bool = True
+    is_resumable: bool = False
     idle_time_limits: int = 0
     max_idle: int = 1
     no_progress: str = ""
@@ -84,12 +95,46 @@ class JobEnd(NamedTuple):
     why_no_fallback: str = ""
 
     @property
-    def is_interrupted(self) -> bool:
+    def is_told_to_stop(self) -> bool:
         """Whether anybody has told the job to stop.
 
         Both facts are needed: by default Slurm's preemption signals the ranks, but not the script.
         """
         return self.is_signaled or self.is_preempted
+
+    @property
+    def doubt(self) -> str:
+        """Why the exit code does not tell whether the program has finished; "" if it does."""
+        is_zero = self.code == 0
+        doubts = {
+            "after a signal": self.is_signaled or self.is_ending,
+            "during a preemption": self.is_preempted,
+            "after a node was lost": self.has_lost_node,
+            "but ranks or a node may have been lost": self.may_hide_loss,
+            "and the scheduler does not answer": self.is_unanswered,
+            "but its training has not finished": is_zero and self.client == "began",
+            f"without writing {self.done_when!r}": is_zero and self.done_when,
+        }
+        return next((words for words, applies in doubts.items() if applies), "")
+
+    @property
+    def has_word(self) -> bool:
+        """Whether the program has said that it has finished."""
+        if self.done_when:
+            return self.is_done
+        # A program with its own checkpoints may end its training early, in order to save.
+        return self.client == "finished" and self.kind != "checkpoints"
+
+    @property
+    def forbids_requeue(self) -> bool:
+        """With --checkpoints the user has said that restarts resume, whatever a start was told."""
+        return not self.can_resume and self.kind != "checkpoints"
+
+    @property
+    def resumes(self) -> bool:
+        """Whether another start is known to continue the work."""
+        is_known = self.kind != "program" or self.client or self.is_resumable
+        return bool(is_known) and not self.forbids_requeue
 
 
 class Decision(NamedTuple):
@@ -105,7 +150,7 @@ class RequeueRule(NamedTuple):
 
     Attributes:
         when: the manual's words for `applies`.
-        reason: for the log. It may name the facts, `work`, and for an obstacle the rule's `reason`.
+        reason: for the log. It may name the facts, `work`, `doubt`, and in an obstacle `reason`.
         code: the job's exit code; None keeps the program's.
     """
 
@@ -118,66 +163,42 @@ class RequeueRule(NamedTuple):
 
 _ENDED = "{work} ended with exit code {code}"
 _DIED = "the program failed soon after its restart from {checkpoint!r}"
-_AGAIN = "the same command goes on from the newest checkpoint"
+_AGAIN = "to continue, submit it again with HPCAI_RESUME=auto"
 
 RULES = (
     # First, since the signal may itself have caused the problem, by killing a helper command.
     # Without a problem, the code is None if job.sh has skipped the launch for the signal.
     RequeueRule(
         "the signal to stop comes before the ranks start",
-        lambda end: end.is_interrupted and (end.code is None or end.problem),
+        lambda end: end.is_told_to_stop and (end.code is None or end.problem),
         "requeue",
         "the signal to stop came before {work} had begun",
     ),
     RequeueRule("the ranks cannot start", lambda end: end.problem, "finish", "error: {problem}"),
-    # The program uses the signal as a time budget. A requeue would train from step 0 again. Only 0
-    # shows that: a program that lets the stop through may load the checkpoint itself. With
-    # --checkpoints the user has said that a restart resumes, whatever the first start was told.
+    # A code above 128 is a shell's report of a fatal signal, which has come after the program's
+    # last work. A finished training is not enough then, since an evaluation may have been killed.
     RequeueRule(
-        'a training with `resume="never"` was stopped, and a program without `--checkpoints` ends '
-        "with 0",
+        "the program has given its word, and ends with 0",
         lambda end: (
-            end.kind != "checkpoints"
-            and end.client == "stopped"
-            and not end.can_resume
-            and end.code == 0
+            end.has_word
+            and (
+                end.code == 0
+                or (end.is_done and end.is_told_to_stop and (end.code or 0) > 128)
+                or (end.kind == "training" and end.may_hide_loss)
+            )
         ),
         "finish",
-        f"{_ENDED}; warning: its stopped run has steps left, but does not resume, so the job is "
-        'not requeued. For a requeue, pass resume="auto", or exit with 85',
+        "{work} ended with exit code 0",
+        code=0,
     ),
     # The record counts, since frameworks change the exit code: Hydra turns 85 into 1, and a sweep
     # may swallow the stop and end with 0. The trainer ends with 85 only after a save, so that code
     # is proof even if the record could not be written.
     RequeueRule(
-        "a training has saved for a signal, whatever the program's exit code",
+        "a training has saved for a signal",
         lambda end: end.client == "stopped" or (end.kind == "training" and end.code == REQUEUE),
         "requeue",
         "a checkpoint is written",
-    ),
-    # Such a program may end with 0 after saving, so 0 does not prove that it is complete. The
-    # scheduler may have signaled only the ranks (is_preempted, is_ending), and their death must not
-    # be blamed on the checkpoint by the retries below.
-    RequeueRule(
-        "a program with `--checkpoints` was stopped or preempted",
-        lambda end: (
-            end.kind == "checkpoints" and (end.was_stopped or end.is_preempted or end.is_ending)
-        ),
-        "requeue",
-        "the program was stopped (exit code {code})",
-    ),
-    # A server's work is never complete, so even its exit code 0 leads to a requeue.
-    RequeueRule(
-        "a server ends after a signal",
-        lambda end: end.kind == "server" and end.is_interrupted,
-        "requeue",
-        "the server has answered its open requests",
-    ),
-    RequeueRule(
-        "a server ends in another way, but not with 1 or 2, with which it would fail again",
-        lambda end: end.kind == "server" and end.code not in (1, 2),
-        "requeue",
-        "a rank or a node was lost",
     ),
     RequeueRule(
         "the program ends with 85",
@@ -185,69 +206,63 @@ RULES = (
         "requeue",
         "the program ended with 85",
     ),
-    # The trainer had no handler yet. A code above 128 is a shell's report of a fatal signal.
+    # A server's work is never complete. With 1 or 2 it would fail again.
     RequeueRule(
-        "the signal kills the trainer while it starts",
-        lambda end: end.kind == "training" and end.is_interrupted and (end.code or 0) > 128,
+        "a server ends, but not with 1 or 2",
+        lambda end: end.kind == "server" and end.code not in (1, 2),
         "requeue",
-        "the signal to stop came before training had begun",
+        _ENDED,
     ),
-    # Any exit code may be the effect of Slurm's TERM, even 0. A finished training ends the job only
-    # with 0, since TERM may have killed what comes after it, such as an evaluation.
+    # Any exit code may be the interruption's effect, so the retries below must not blame it on the
+    # checkpoint. A program's own error comes again in the next allocation, and ends the job there.
     RequeueRule(
-        "Slurm is preempting the job, and no training has finished it",
-        lambda end: end.is_preempted and (end.code or end.client != "finished"),
+        "its end is in doubt, and it can resume",
+        lambda end: end.doubt and end.resumes,
         "requeue",
-        "the job is being preempted, and {work} ended with exit code {code}",
+        f"{_ENDED} {{doubt}}",
     ),
-    # The next rule's advice to handle USR1 would mislead here, since a client handles it.
+    # Slurm would requeue it too, at the end of the grace time.
     RequeueRule(
-        "a training fails after the signal",
-        lambda end: end.kind == "program" and end.is_signaled and end.code and end.client,
+        "a preemption kills it",
+        lambda end: end.is_preempted and end.code,
+        "requeue",
+        f"{_ENDED} {{doubt}}",
+    ),
+    # Another start might repeat all of its work, and overwrite its results.
+    RequeueRule(
+        "it ends with 0, but that is in doubt",
+        lambda end: end.doubt and end.code == 0,
         "finish",
-        f"not requeued: the program has not asked for another allocation; see its error. {_ENDED}",
+        f"error: {_ENDED} {{doubt}}, so it is unknown whether it has finished. Name a file that it "
+        "writes last by --done-when. For a requeue, name its checkpoints by --checkpoints",
+        code=UNKNOWN,
     ),
     RequeueRule(
-        "the signal kills a program without `--checkpoints`, which would repeat its work for ever",
-        lambda end: end.kind == "program" and end.is_signaled and end.code,
+        "it ends with 0, but has left the file of `--save-command`",
+        lambda end: end.stop_file and end.code == 0,
         "finish",
-        "not requeued: expected exit code 85 after USR1, got {code}; handle USR1, write a "
-        "checkpoint and exit with 85, or name the program's own checkpoints by --checkpoints. "
-        f"{_ENDED}",
+        f"error: {_ENDED}, but {{stop_file!r}} may have stopped it, so it is unknown whether it "
+        "has finished. Let the program delete that file at its start, or give --done-when",
+        code=UNKNOWN,
     ),
-    # Here and in the next rule, the trainer's files overrule an exit code that proves nothing.
+    # It would repeat its work for ever.
     RequeueRule(
-        "`mpirun` fails after the trainer's last step",
-        lambda end: end.may_hide_loss and end.is_finished,
+        "the signal kills it",
+        lambda end: end.is_signaled,
         "finish",
-        "training ended with exit code 0",
-        code=0,
-    ),
-    RequeueRule(
-        "`mpirun` ends, but the trainer has steps left",
-        lambda end: end.may_hide_loss and end.is_finished is False,
-        "requeue",
-        "ranks or a node were lost",
-    ),
-    # Before the retries, since a lost node is not the checkpoint's fault. Any other program that
-    # fails is not requeued, since it is not known to resume.
-    RequeueRule(
-        "a node is lost, and `mpirun` hides that or a program with `--checkpoints` has failed",
-        lambda end: (
-            end.has_lost_node and (end.may_hide_loss or (end.kind == "checkpoints" and end.code))
-        ),
-        "requeue",
-        "a node was lost",
+        "not requeued: expected exit code 85 after USR1, got {code}; see its error, if any. Handle "
+        "USR1, write a checkpoint and exit with 85, or name the program's own checkpoints by "
+        f"--checkpoints. {_ENDED}",
     ),
     # Falling back costs work, so one failure is not enough: a GPU may just have been busy.
     RequeueRule(
-        "a restart from `--checkpoints` fails within 10 minutes, before it has saved",
+        "a restart from `--checkpoints` fails within 10 minutes, unsaved",
         lambda end: end.checkpoint and not end.failures,
         "retry",
         f"warning: {_DIED}; trying the same again, since the error may pass",
     ),
     RequeueRule(
-        "it fails again, and may fall back to the checkpoint before",
+        "it fails again, and may fall back",
         lambda end: end.checkpoint and not end.why_no_fallback,
         "retry",
         f"warning: {_DIED} twice, so it may be truncated; trying the one before",
@@ -258,7 +273,7 @@ RULES = (
         "finish",
         f"{_DIED}, and {{why_no_fallback}}. {_ENDED}",
     ),
-    RequeueRule("the program ends or fails by itself", lambda end: True, "finish", _ENDED),
+    RequeueRule("otherwise", lambda end: True, "finish", _ENDED),
 )
 
 OBSTACLES = (
@@ -271,18 +286,33 @@ OBSTACLES = (
     ),
     # After scancel the ranks also save and end with 85. A requeue would undo the cancellation.
     RequeueRule(
-        "the scheduler is ending the job, as after `scancel`. A preempted job it requeues itself",
+        "the scheduler is ending the job, as after `scancel`",
         lambda end: end.is_ending,
         "finish",
         f"{{reason}}; {{scheduler}} is ending the job; {_AGAIN}",
         code=REQUEUE,
     ),
+    RequeueRule(
+        "it does not answer after SIGTERM",
+        lambda end: end.may_be_cancelled,
+        "finish",
+        f"{{reason}}; not requeued, since the job may have been cancelled; {_AGAIN}",
+        code=REQUEUE,
+    ),
+    RequeueRule(
+        'the training has `resume="never"`, or resumes only if asked; unless with `--checkpoints`',
+        lambda end: end.forbids_requeue,
+        "finish",
+        "{reason}; not requeued, since its training does not resume by itself; "
+        f'{_AGAIN}, and without resume="never"',
+        code=REQUEUE,
+    ),
     # Each further allocation would be spent in the same way.
     RequeueRule(
-        "the job has reached its time limit without getting further",
+        "the job gets no further",
         lambda end: end.idle_time_limits >= end.max_idle,
         "finish",
-        "error: {no_progress}",
+        "{reason}; error: {no_progress}",
         code=2,
     ),
     RequeueRule(
@@ -301,7 +331,7 @@ def decide(end: JobEnd) -> Decision:
     >>> decide(JobEnd(code=85))
     Decision(action='requeue', code=85, reason='the program ended with 85')
     """
-    words = end._asdict() | {"work": WORK.get(end.kind, "the program")}
+    words = end._asdict() | {"work": WORK.get(end.kind, "the program"), "doubt": end.doubt}
     # The last rule always applies.
     rule = next(rule for rule in RULES if rule.applies(end))
     reason = rule.reason.format(**words)

@@ -8,8 +8,8 @@
 # decides nothing about the job's fate: it reports facts, and acts on the answer (decision.py).
 #
 # The script sets scheduler, python, site, launcher, elastic, max_restarts and signals, and may set
-# log_dir and resubmits. Bash runs the commands in a text that it evaluates as a number, so numbers
-# from the environment are checked first.
+# log_dir, resubmits and done_when. Bash runs the commands in a text that it evaluates as a number,
+# so numbers from the environment are checked first.
 
 set +Cefu # site.sh may have set them
 unset IFS
@@ -51,11 +51,12 @@ shielded() ( # COMMAND: run it to its end, although schedulers signal all proces
 
 retry() { # COMMAND: try up to five times, since a busy or restarting server does not answer
     local pause
-    for pause in 1 2 4 8; do
+    for pause in 0 1 2 4 8; do
+        if ((pause)); then shielded sleep "$pause"; fi
+        # TERM since the scheduler's last answer may be a cancellation, which a requeue would undo.
+        if [[ ${signals#"$answered_signals"} == *TERM* ]]; then return 1; fi
         shielded "$@" && return
-        shielded sleep "$pause"
     done
-    shielded "$@"
 }
 
 ask() { # MODULE "VARIABLES" WORDS: give Python these variables, and take its answer; see answer.py
@@ -77,19 +78,20 @@ ask() { # MODULE "VARIABLES" WORDS: give Python these variables, and take its an
 }
 
 decide() { # EVENT: do what supervise.py answers. Return only to launch, with the further `words`
-    local event=$1 action='' account='' state='' job_file=$HPCAI_JOB_FILE
+    local event=$1 action='' account='' state='' job_file=$HPCAI_JOB_FILE is_unanswered='' rank_signals=''
     if [[ $event == end ]]; then
-        if [[ -n $job ]]; then "${scheduler}_account"; fi
-        shielded rm -f -- "$job_file".{ready,deadline,save,relay}
+        if [[ -n $job ]]; then await_account; fi
+        rank_signals=$(sort -u -- "$job_file.signals" 2>/dev/null)
+        shielded rm -f -- "$job_file".{ready,deadline,save,signals,relay}
     fi
     local seconds_left=${ends_at:+$((ends_at - SECONDS))} seconds_used=$SECONDS
     words=()
     if ! ask supervise "event kind scheduler job first_job task log job_file restarts max_restarts
-        submitter directives state account signals seconds_left seconds_used problem code launcher
-        elastic library nodes has_lost_node finished_code seconds_run was_stopped checkpoints
-        checkpoint_order command_digest save_signal save_command signal_seconds" -- "${restart_args[@]}" </proc/$$/environ; then
-        say "error: ${python[*]} could not decide on a requeue; the same command goes on"
-        exit $((code ? code : 1))
+        submitter directives state account is_unanswered signals rank_signals seconds_left seconds_used
+        problem code launcher elastic library nodes has_lost_node seconds_run done_when checkpoints
+        checkpoint_order save_command signal_seconds" -- "${restart_args[@]}" </proc/$$/environ; then
+        say "error: ${python[*]} could not decide on a requeue; to continue, submit it with HPCAI_RESUME=auto"
+        exit $((code ? code : 86)) # decision.UNKNOWN
     fi
     case $action in
     launch) return ;;
@@ -99,20 +101,19 @@ decide() { # EVENT: do what supervise.py answers. Return only to launch, with th
             say "$reason; $requeued, it goes on from the newest checkpoint"
             exit "$requeued_code"
         fi
-        say "$reason, but it could not be requeued; the same command goes on from the newest checkpoint"
+        say "$reason, but it could not be requeued; to continue, submit it with HPCAI_RESUME=auto"
         ;;
     esac
     exit "$code"
 }
 
 resubmit() { # FOLDER: submit this script as a new job, by the command in `words`
-    local copy answer
+    local copy
     copy=$(mktemp) || return
     # The new job is not an array, and waits for nothing.
     grep -a -v -E '^#(PBS +-(J|h|a|W *"?depend=)|SBATCH +"?(--(array|begin|dependency|hold)|-[bdH]))' "$0" >"$copy" &&
-        answer=$(cd "$1" && retry "${words[@]}" "$copy") &&
-        next_job=${answer##*$'\n'}
-    rm -f "$copy"
+        cd "$1" && retry "${words[@]}" "$copy" >"$copy.id" && next_job=$(tail -n 1 "$copy.id")
+    rm -f "$copy" "$copy.id"
     if [[ -z $next_job ]]; then return 1; fi
     echo "$next_job" >"${log%.log}.status"
     requeued="requeued as job $next_job"
@@ -128,12 +129,11 @@ refuse() { # EXIT-CODE MESSAGE: end before a launch
 prepare() { # KIND COMMAND: set launch, the launcher with its options, and what else plan.py answers
     kind=$1
     shift
-    unset child next_job problem code has_lost_node finished_code seconds_run was_stopped ends_at
+    unset child next_job problem code has_lost_node seconds_run ends_at answered_signals
     unset plugins mpi_default tasks select has_gpu_nodes tells_when_ready stale_memory
     if [[ $kind != checkpoints ]]; then unset save_signal save_command; fi
-    launch=() device=()
+    launch=() device=() relay=()
     restarts=0
-    command_digest=$(printf %s "$*" | sha256sum | cut -c -16) # as search.digest_of makes it
     directives=$(grep -as '^#SBATCH --\(time\|signal\)=' "$0")
     if is_count "$HPCAI_RESTARTS" && [[ $scheduler == pbs || -n $resubmits ]]; then restarts=$HPCAI_RESTARTS; fi
     if [[ $launcher == auto && $elastic != never ]]; then launcher=mpirun; fi # others end all ranks when one fails
@@ -257,7 +257,6 @@ stop_program() { # let a program with its own checkpoints save or finish, and en
         say "SIG${signals%%,*} arrived; the program gets ${save_signal:+SIG$save_signal, and }$grace s to save"
         if [[ -n $save_signal ]]; then echo $(($(date +%s) + poll_s + 1)) >"$HPCAI_JOB_FILE.save"; fi
         timeout -k 1 $((grace + 1)) bash -c "$save_command" </dev/null 2>&1 || say "warning: --save-command has failed"
-        was_stopped=1
     else
         grace=$((is_near_end ? left / 2 : 0))
         say "SIG${signals%%,*} arrived; the program is ended in $grace s"
@@ -265,7 +264,6 @@ stop_program() { # let a program with its own checkpoints save or finish, and en
     child_ends_within $((10 * (began + grace - SECONDS))) && return
     await_checkpoint "$last_moment"
     child_ends_within 0 && return
-    was_stopped=1
     signal_handlers TERM "$child" || kill -TERM "$child"
     child_ends_within $((left < 80 ? 20 + left : 100)) && return
     await_checkpoint "$last_moment" # it may save on TERM
@@ -283,7 +281,7 @@ run_ranks() { # COMMAND: run it on all ranks, and set code
     logged=$(stat -Lc %s /proc/$$/fd/2 2>/dev/null) # bytes in the log before this launch
     trap 'signals+=USR1,' USR1                      # site.sh may have replaced the script's traps
     trap 'signals+=TERM,' TERM
-    become "${shield[@]}" "${launch[@]}" "$@" &
+    become "${shield[@]}" "${launch[@]}" "${relay[@]}" "$@" &
     child=$!
     await_child
     seconds_run=$((SECONDS - began))
@@ -299,20 +297,13 @@ run_ranks() { # COMMAND: run it on all ranks, and set code
     fi
 }
 
-look_for_losses() { # OPTIONS of hpcai.train, if it has run: mpirun also ends with 0 when ranks are lost
-    if [[ -n $signals || $code == 85 || $kind == server ]]; then return; fi
-    if [[ $kind == training && $launcher == mpirun && ($nodes != 1 || $elastic != never) ]]; then
-        timeout -k 1 600 "${python[@]}" -m hpcai.submit.finished "$@"
-        finished_code=$?
-    fi
-    if [[ $finished_code == [03] ]] || ((nodes == 1)); then return; fi
-    if [[ $launcher == mpirun || ($kind == checkpoints && $code != 0) ]]; then
-        "${scheduler}_reaches_nodes" || { sleep 10 && "${scheduler}_reaches_nodes"; } || has_lost_node=1
-    fi
+look_for_losses() { # Open MPI's mpirun also ends with 0 when a node is lost
+    if [[ -n $signals || $code == 85 || $kind == server ]] || ((nodes == 1)); then return; fi
+    if [[ $code == 0 && ($launcher != mpirun || $library != *"Open MPI"*) ]]; then return; fi
+    "${scheduler}_reaches_nodes" || { sleep 10 && "${scheduler}_reaches_nodes"; } || has_lost_node=1
 }
 
 run() { # KIND COMMAND; the job's Python runs one that begins with FILE.py or -m
-    local relay=() arguments=("${@:4}")
     prepare "$@"
     shift
     if [[ $1 == -m || $1 == *.py ]]; then set -- "${rank_python[@]}" "$@"; fi
@@ -320,9 +311,11 @@ run() { # KIND COMMAND; the job's Python runs one that begins with FILE.py or -m
     shielded rm -f -- "$HPCAI_JOB_FILE".{ready,deadline}
     decide begin
     while [[ -z $signals ]]; do
-        if [[ -n $save_signal ]]; then write_relay || refuse 1 "nothing can be written to $log_dir; make room, and submit again"; fi
-        run_ranks "${relay[@]}" "$@" "${device[@]}" "${words[@]}"
-        look_for_losses "${arguments[@]}" "${device[@]}"
+        if [[ -n $save_signal || ($scheduler == slurm && $kind =~ program|checkpoints) ]]; then
+            write_relay || [[ -z $save_signal ]] || refuse 1 "nothing can be written to $log_dir; make room"
+        fi
+        run_ranks "$@" "${device[@]}" "${words[@]}"
+        look_for_losses
         decide end
         unset code has_lost_node
     done

@@ -9,9 +9,9 @@ from __future__ import annotations
 import glob
 import re
 import subprocess
-from collections.abc import Sequence
 from pathlib import Path
 
+from hpcai.common.options import flag
 from hpcai.common.torch_options import PLACEHOLDER
 from hpcai.errors import UsageError
 from hpcai.submit import globbing, search
@@ -34,6 +34,20 @@ def _check_save_command(line: str) -> None:
         raise UsageError(f"--save-command: expected a line of bash, got {line!r}; correct it")
 
 
+def require_own(job: BatchJob, field: str) -> list[BatchJob]:
+    """Return a sweep's tasks. Raises: UsageError if two have the same path in this field.
+
+    They would resume from each other's checkpoints, or take another's word that it has finished.
+    """
+    tasks = [of_task(job, task) for task in range(len(job.tasks))]
+    if len({getattr(task, field) for task in tasks}) < len(tasks):
+        raise UsageError(
+            f"{flag(field)}: expected a path that differs between the tasks of --sweep, got "
+            f"{getattr(job, field)!r}; put {{task}} into it, or {{OPTION}} for each swept option"
+        )
+    return tasks
+
+
 def check(job: BatchJob) -> list[str]:
     """Return notes on how the job will resume. Raises: UsageError if it could not resume."""
     if any(PLACEHOLDER in word for word in job.arguments):
@@ -43,13 +57,7 @@ def check(job: BatchJob) -> list[str]:
         )
     if job.save_command:
         _check_save_command(job.save_command)
-    tasks = [of_task(job, task) for task in range(len(job.tasks))]
-    # Tasks with the same pattern would resume from each other's checkpoints.
-    if len({task.checkpoints for task in tasks}) < len(tasks):
-        raise UsageError(
-            f"--checkpoints: expected a pattern that differs between the tasks of --sweep, got "
-            f"{job.checkpoints!r}; put {{task}} into it, or {{OPTION}} for each swept option"
-        )
+    tasks = require_own(job, "checkpoints")
     notes = []
     # Single quotes protect the *, but also keep the shell from expanding $NAME.
     if re.search(r"\$[{A-Za-z_]", job.checkpoints):
@@ -76,15 +84,15 @@ def check(job: BatchJob) -> list[str]:
         )
     try:
         with globbing.within(SEARCH_S):
-            for task, flags in zip(tasks or [job], job.tasks or [()], strict=True):
-                notes += _about_existing(task, [*task.arguments, *flags])
+            for task in tasks or [job]:
+                notes += _about_existing(task)
     except OSError as error:
         # Only a warning, since the job searches again, with more time and from another node.
         notes.append(f"warning: {error}")
     return notes
 
 
-def _about_existing(job: BatchJob, command: Sequence[str]) -> list[str]:
+def _about_existing(job: BatchJob) -> list[str]:
     """Return notes on the checkpoint from which the job will resume, if there is one.
 
     The job would log the same doubts, but at submission the user can still act on them.
@@ -93,10 +101,8 @@ def _about_existing(job: BatchJob, command: Sequence[str]) -> list[str]:
     listing = search.find(job.checkpoints, record, trusts_times=job.checkpoint_order == "time")
     if not listing.found:
         return []
-    # The same digest as job.sh's command_digest, which the record holds.
-    doubts = listing.doubts(record, search.digest_of(" ".join(command)))
     return [
         f"{listing.found[-1].path!r} exists, so the job resumes; to start afresh, move the "
         "checkpoints away",
-        *(f"warning: {doubt}" for doubt in doubts),
+        *(f"warning: {doubt}" for doubt in listing.doubts()),
     ]

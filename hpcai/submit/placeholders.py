@@ -72,6 +72,7 @@ def of_task(job: BatchJob, task: int) -> BatchJob:
     return job._replace(
         arguments=arguments,
         checkpoints=_filled(job.checkpoints, values, glob.escape),
+        done_when=_filled(job.done_when, values),
         restart_args=[_filled(word, values) for word in job.restart_args],
         save_command=_filled_bash(job.save_command, values),
     )

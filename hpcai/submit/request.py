@@ -50,6 +50,8 @@ class BatchJob(NamedTuple):
     restart_args: Sequence[str] = ()
     save_signal: str = ""
     save_command: str = ""
+    done_when: str = ""
+    """The file by which a program says that it has finished."""
     fills_command: bool | None = None
     """Whether {task} and {OPTION} in a program's command line are hpcai's; None if not said."""
     resubmits: bool = False
@@ -98,7 +100,9 @@ class LaunchReport:
     directives: str = option("", "Slurm: the script's lines on its time and its signal")
     state: str = option("", "the job's state, as the scheduler says")
     account: str = option("", "the scheduler's description of the job")
+    is_unanswered: str = option("", "not empty if the scheduler has not given these two")
     signals: str = option("", "those that the script has got")
+    rank_signals: str = option("", "Slurm: those that the ranks have got")
     signal_seconds: str = option("", "how long before the time limit the signal comes")
     seconds_left: str = option("", "until the time limit")
     seconds_used: str = option("", "of this allocation")
@@ -110,10 +114,7 @@ class LaunchReport:
     library: str = option("", "the MPI library's version text")
     nodes: str = option("", "their number")
     has_lost_node: str = option("", "not empty if a node does not answer")
-    finished_code: str = option("", "the exit code of finished.py")
-    was_stopped: str = option("", "not empty if the script has stopped the program")
+    done_when: str = option("", "as the option of hpcai.submit")
     checkpoints: str = option("", "the pattern of the program's own checkpoints")
     checkpoint_order: str = option("", "as the option of hpcai.submit")
-    command_digest: str = option("", "of the program's command line")
-    save_signal: str = option("", "as the option of hpcai.submit")
     save_command: str = option("", "as the option of hpcai.submit")

@@ -33,7 +33,6 @@ class Restarts:
         self,
         job_file: str,
         checkpoints: str,
-        command_digest: str,
         arguments: Sequence[str],
         has_ended: bool,
         trusts_times: bool,
@@ -43,7 +42,6 @@ class Restarts:
         Args:
             job_file: the path of the job's record, which tells this job from earlier ones.
             checkpoints: the pattern of --checkpoints.
-            command_digest: of the program's command line, to warn if another experiment continues.
             arguments: the words of --restart-args.
             has_ended: whether the program has only just ended, so that file times are its own.
             trusts_times: whether the user has chosen --checkpoint-order time.
@@ -52,7 +50,6 @@ class Restarts:
         self._log_dir = os.path.dirname(job_file)
         self._pattern = checkpoints
         self._arguments = arguments
-        self._command = command_digest
         record = search.read_record(self._log_dir, checkpoints)
         if record.job != job_file:
             # A new job takes the order from the last one, but none of its verdicts: the user may
@@ -100,7 +97,7 @@ class Restarts:
             if rival := self._listing.rival():
                 yield self._keep(rival)
         # Retries and fallbacks are counted for each allocation.
-        yield from self._resume(record._replace(fallbacks=0, failures=0, command=self._command))
+        yield from self._resume(record._replace(fallbacks=0, failures=0))
 
     def failure(self) -> tuple[str, int, str]:
         """Return `checkpoint`, `failures` and `why_no_fallback` of decision.py, after an error."""
@@ -142,14 +139,12 @@ class Restarts:
     def end(self, is_finished: bool) -> Iterator[AnswerLine]:
         """Record what the program has written, before anybody touches or copies these files."""
         try:
-            # A later job with this pattern must not be warned that it continues an unfinished one.
-            if is_finished:
-                search.record_path(self._log_dir, self._pattern).unlink(missing_ok=True)
-                return
             if self._has_saved:
                 yield from self._tell_of_newest()
             # Until the next start, a file that changes is not the program's work (search.find).
-            self._write(self._record._replace(is_running=False))
+            # A finished job leaves the order too, since the next job may add steps to its work.
+            job = "" if is_finished else self._record.job
+            self._write(self._record._replace(job=job, is_running=False))
         except OSError as error:
             # Only a warning: the next search can still order by numbers and times, and an error
             # would cost the requeue.
@@ -158,12 +153,6 @@ class Restarts:
     def _tell_of_newest(self) -> Iterator[AnswerLine]:
         """Log the newest checkpoint, and copy a rival that the next start could overwrite."""
         yield say(f"the newest checkpoint is {self._usable[-1].path!r}")
-        if self._has_rewritten_several():
-            yield say(
-                "warning: the program has overwritten several older checkpoints. If it starts "
-                "afresh in each allocation, it never ends: cancel the job, and correct "
-                "--restart-args"
-            )
         rival = self._listing.rival()
         if rival and rival in self._usable:  # a rejected one was copied when the job fell back
             yield from self._warnings()
@@ -185,7 +174,7 @@ class Restarts:
 
     def _warnings(self) -> Iterator[AnswerLine]:
         """Yield a line of the log for each doubt that the newest checkpoint is the right one."""
-        for doubt in self._listing.doubts(self._record, self._command):
+        for doubt in self._listing.doubts():
             yield say(f"warning: {doubt}")
 
     def _keep(self, one: FoundCheckpoint) -> AnswerLine:
@@ -202,17 +191,6 @@ class Restarts:
             shutil.rmtree(folder, ignore_errors=True)
             raise
         return say(f"the program may overwrite {one.path!r}, so a copy is kept as {str(copy)!r}")
-
-    def _has_rewritten_several(self) -> bool:
-        """Return whether more checkpoints were overwritten than a "last" and a "best" one.
-
-        That suggests a program that starts afresh each time, which would otherwise look like
-        progress.
-        """
-        # A version is "TIME SIZE PATH".
-        old_paths = {version.split(" ", 2)[-1] for version in self._record.seen}
-        new_versions = {one.version for one in self._listing.found}.difference(self._record.seen)
-        return sum(version.split(" ", 2)[-1] in old_paths for version in new_versions) > 2
 
     def _resume(self, record: PatternRecord) -> Iterator[AnswerLine]:
         """Record the start from the newest usable checkpoint, and yield the arguments for it.

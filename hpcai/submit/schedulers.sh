@@ -2,11 +2,20 @@
 #
 # The schedulers' commands within a job, for job.sh. Each scheduler has these functions:
 #   begin            set job, restarts, log, ends_at (a value of SECONDS), and facts for plan.py
-#   account          set state and account to what the scheduler says of the job, and submitter
+#   account          set state and account to what the scheduler says of the job, and submitter; or fail
 #   seconds_left     print the time until it will end the running job, if that is known
 #   requeue          ask for another allocation; set requeued (words for the log), requeued_code
 #   on_nodes         SECONDS COMMAND: run it once on each node, if the scheduler can
 #   reaches_nodes    whether all nodes of the job are alive
+
+await_account() { # ask for up to 90 s, while the job has the time; a kill soon follows TERM
+    for _ in 1 2 3 4 5 6; do
+        answered_signals=$signals
+        "${scheduler}_account" && return
+        if [[ $answered_signals == *TERM* ]] || ((${ends_at:-SECONDS + 90} - SECONDS < 90)); then break; fi
+    done
+    is_unanswered=1
+}
 
 slurm_begin() {
     local name=$SLURM_JOB_ID left
@@ -26,8 +35,8 @@ slurm_begin() {
 
 slurm_account() { # a job that is being preempted stays RUNNING, and only gets a PreemptTime
     submitter=$(command -v sbatch)
-    state=$(retry squeue -h -j "$job" -o %T) || return
-    account=$(SLURM_TIME_FORMAT=standard retry scontrol show job "$job")
+    state=$(retry squeue -h -j "$job" -o %T) && [[ -n $state ]] &&
+        account=$(SLURM_TIME_FORMAT=standard retry scontrol show job "$job")
 }
 
 slurm_seconds_left() {
@@ -45,8 +54,7 @@ slurm_requeue() {
     requeued_code=0
     retry scontrol requeue "$job" || return
     # Backfilling has lowered the limit for good. A user may raise it only while the job waits.
-    if [[ -n $full_time ]]; then shielded scontrol update "JobId=$job" "TimeLimit=$full_time"; fi
-    true
+    if [[ -n $full_time ]]; then shielded scontrol update "JobId=$job" "TimeLimit=$full_time" || true; fi
 }
 
 slurm_on_nodes() ( # it asks for no GPUs, since Slurm may refuse those on healthy nodes
@@ -63,7 +71,7 @@ pbs_begin() {
     job=$PBS_JOBID
     if [[ -z $job ]]; then return; fi
     trap 'signals+=USR1,' URG # for qsig, whose USR1 would kill the shell that PBS puts around the script
-    trap 'pbs_end $?' EXIT
+    trap 'pbs_end $? "$BASH_COMMAND"' EXIT
     local runs limit
     pbs_find_end
     runs=$(pbs_attribute run_count) # above 1 if PBS has preempted the job and run it again
@@ -115,8 +123,8 @@ pbs_warn_of_end() { # PBS sends no warning before the walltime, so the job gives
 
 pbs_seconds_left() { echo "${ends_at:+$((ends_at - SECONDS))}"; }
 
-pbs_end() { # EXIT-CODE: leave it for --follow, since PBS may keep no history
-    if [[ -z $next_job ]]; then echo "$job $1" >"${log%.log}.status"; fi
+pbs_end() { # EXIT-CODE COMMAND: leave it for --follow, unless it is that of a script which a signal kills
+    if [[ -z $next_job && $2 == exit* ]]; then echo "$job $1" >"${log%.log}.status"; fi
 }
 
 pbs_requeue() { resubmit "$PBS_O_WORKDIR"; } # qrerun is for operators

@@ -31,6 +31,7 @@ FIELD_LABELS = {
     "more": "--sbatch or --qsub",
     "restart_args": "--restart-args",
     "save_command": "--save-command",
+    "done_when": "--done-when",
 }
 """The names of a job's fields in messages; the other fields are options of the same name."""
 
@@ -171,10 +172,12 @@ def _tasks(job: BatchJob, index: str, is_program: bool) -> list[str]:
 
 
 def _restart_settings(job: BatchJob) -> list[str]:
-    """Return the assignments for a program with its own checkpoints."""
+    """Return the assignments for --done-when, and for a program with its own checkpoints."""
+    done_when = [f"done_when={quote(job.done_when)}"] if job.done_when else []
     if not job.checkpoints:
-        return []
+        return done_when
     return [
+        *done_when,
         f"checkpoints={quote(job.checkpoints)}",
         f"checkpoint_order={quote(job.checkpoint_order)}",
         f"restart_args=({join(job.restart_args)})",

@@ -139,11 +139,11 @@ class OrderedCheckpoints(NamedTuple):
             ]
         return rivals[-1] if rivals else None
 
-    def doubts(self, record: PatternRecord, command: str) -> Iterator[str]:
-        """Yield what speaks against a restart of this command from the newest checkpoint.
+    def doubts(self) -> Iterator[str]:
+        """Yield what speaks against a restart from the newest checkpoint.
 
-        These are warnings, not errors, since the order is probably right. Of the doubts about the
-        order only the first is told.
+        These are warnings, not errors, since the order is probably right, and a rival is copied.
+        Only the first doubt is told.
         """
         *others, newest = self.found
         advice = "If that is wrong, cancel the job, and move the older checkpoints away"
@@ -168,14 +168,6 @@ class OrderedCheckpoints(NamedTuple):
                 f"only its time says that {newest.path!r} is newer than {rival.path!r}, and the "
                 "job resumes from it. If that is wrong, cancel the job, and let --checkpoints "
                 f"match only {rival.path!r}"
-            )
-        # Only for a checkpoint that the recorded job has seen; any other may be this command's own.
-        # A record without a command gives nothing to compare.
-        if record.command not in ("", command) and newest not in self.unseen:
-            yield (
-                f"{newest.path!r} is of an unfinished job with another command line, and this job "
-                "continues it. If this is another experiment, cancel it, and give it checkpoints "
-                "of its own"
             )
 
 
@@ -465,18 +457,11 @@ def _content(one: FoundCheckpoint) -> str:
     return f"{hashlib.sha256(b''.join(pieces)).hexdigest()[:24]} {os.path.relpath(one.path)}"
 
 
-def digest_of(text: str) -> str:
-    """Return a short name for a command line or a pattern.
-
-    job.sh computes the same digest of the command line by sha256sum; the two must agree.
-    """
-    return hashlib.sha256(os.fsencode(text)).hexdigest()[:16]
-
-
 def record_path(log_dir: str, pattern: str) -> Path:
     """Return the path of a pattern's record. All jobs with this pattern and log_dir share it."""
     # Relative to the logs, so that a project that is moved as a whole finds its record.
-    return Path(log_dir, f".checkpoints-{digest_of(os.path.relpath(pattern, log_dir or '.'))}")
+    digest = hashlib.sha256(os.fsencode(os.path.relpath(pattern, log_dir or "."))).hexdigest()
+    return Path(log_dir, f".checkpoints-{digest[:16]}")
 
 
 def read_record(log_dir: str, pattern: str) -> PatternRecord:

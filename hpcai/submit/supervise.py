@@ -25,7 +25,7 @@ from hpcai.errors import UsageError
 from hpcai.submit import allocation, answer, globbing
 from hpcai.submit.allocation import count
 from hpcai.submit.answer import AnswerLine
-from hpcai.submit.decision import Decision, JobEnd, decide
+from hpcai.submit.decision import REQUEUE, Decision, JobEnd, decide
 from hpcai.submit.request import LaunchReport
 from hpcai.submit.restart import Restarts
 from hpcai.submit.schedulers import SCHEDULERS
@@ -51,8 +51,11 @@ SEARCH_S = (5, 1800)
 The search gets half of the allocation's remaining time, so that the requeue has the other half.
 """
 
+ABSENT = "absent"
+"""The version of a file that is not there."""
+
 RAN_IN_VAIN = (
-    "expected the job to get further, got {count} time limits without progress, so it is not "
+    "expected the job to get further, got {count} allocations without progress, so it is not "
     "requeued. Give it more time than its start takes, and check that its checkpoints are written "
     "and resumed"
 )
@@ -60,25 +63,29 @@ BEGAN_ANEW = (
     "expected the program to resume, but it began anew and has reached its time limit, so the job "
     "is not requeued; see the warning above"
 )
-MAY_BE_LEFT = (
-    "warning: the program ended with 0 soon after its restart. If --save-command has left a file "
-    "that stops it, the run is not complete: delete that file before each start, and submit again"
-)
+
+_STOP_FILE = re.compile(r"""\b(?:touch|(?:echo|printf) [^>;&|]*>) *["']?([^\s"'>;&|]+)""")
+"""The file that a line of --save-command makes."""
 
 
 def begin(report: LaunchReport, arguments: Sequence[str]) -> Iterator[AnswerLine]:
     """Prepare an allocation's first launch. Raises: UsageError, OSError."""
     # In a first allocation, a file of this name cannot be this job's record.
     record = job_record.read(report.job_file) if count(report.restarts) else JobRecord()
-    # Slurm has requeued a job that had ended (see _finish). A launch would repeat finished work.
+    # Slurm has requeued a job that had ended (see `end`). A launch would repeat finished work.
     if record.final_code >= 0:
         yield answer.say(
-            f"this job had ended with exit code {record.final_code} when Slurm requeued it, so "
+            f"this job had ended with exit code {record.final_code} when it was requeued, so "
             "nothing is started. To run it again, submit it again"
         )
         # Slurm's own requeue has used up the mark, so the record need not stay for another start.
-        yield from _finish(report, record._replace(was_preempted=False), record.final_code)
+        yield from _finish(report, record, record.final_code, is_final=False)
         return
+    # These files are the user's, so they are only noted. The first may be an earlier job's.
+    record = record._replace(
+        stale_done=record.stale_done or _version_of(report.done_when),
+        stale_stop=_version_of(_stop_file(report)),
+    )
     # A record that cannot be written does not stop the job: the exit code alone then decides.
     with contextlib.suppress(OSError):
         # A server trains nothing, so it has no progress to record.
@@ -119,28 +126,27 @@ def end(report: LaunchReport, arguments: Sequence[str]) -> Iterator[AnswerLine]:
         return
     if restarts:
         yield from restarts.end(is_finished=decision.code == 0)
-    # Remembered for the job's end, where Slurm's mark of a preemption matters (see _finish).
+    # Remembered for the job's end, where Slurm's mark of a preemption matters.
     if facts.is_preempted:
         record = record._replace(was_preempted=True)
     if decision.action == "finish":
-        # A stop file that --save-command has left ends a restart at once, and with exit code 0.
-        is_soon = count(report.restarts) and count(report.seconds_run) < AT_ONCE_S
-        if report.save_command and is_soon and decision.code == 0:
-            yield answer.say(MAY_BE_LEFT)
         yield answer.say(decision.reason)
-        yield from _finish(report, record, decision.code, facts.is_ending)
+        # From Slurm 24.05 on, a job keeps the mark of a preemption through its own requeue. At its
+        # end Slurm then calls it PREEMPTED, or requeues it once more.
+        is_final = record.was_preempted
+        # A job that the scheduler is ending has work left, which its next allocation may do.
+        if facts.is_ending or facts.may_be_cancelled:
+            is_final = facts.forbids_requeue
+        yield from _finish(report, record, decision.code, is_final)
         return
-    with contextlib.suppress(OSError):
+    record = record._replace(
         # idle_time_limits is 0 for an allocation that `facts_of` has not judged, which must not
         # reset the count. A client resets the count itself when it gets further.
-        record = record._replace(
-            idle_allocations=max(record.idle_allocations, facts.idle_time_limits)
-        )
-        # A record that tells the next allocation nothing would only be litter beside the log.
-        if record.is_used:
-            job_record.write(report.job_file, record)
-        else:
-            Path(report.job_file).unlink()
+        idle_allocations=max(record.idle_allocations, facts.idle_time_limits),
+        is_resumable=facts.resumes or facts.code == REQUEUE,
+    )
+    with contextlib.suppress(OSError):
+        job_record.write(report.job_file, record)
     yield from _requeue(report, decision)
 
 
@@ -152,28 +158,33 @@ def facts_of(report: LaunchReport, record: JobRecord, restarts: Restarts | None)
     scheduler = SCHEDULERS[report.scheduler]
     code = int(report.code) if report.code else None
     is_preempted = scheduler.is_preempted(report)
-    is_signaled = bool(report.signals)
-    # The scheduler may signal the ranks too, even before the script. So a program that has failed
-    # or could have saved counts as stopped, although the script has not stopped it. So does any
-    # program after TERM, which schedulers send to all processes of a job.
-    has_obeyed = is_signaled and bool(code or report.save_signal or report.save_command)
+    # After an error the launcher itself signals the other ranks.
+    is_signaled = bool(report.signals or (report.rank_signals and code == 0))
+    is_unanswered = bool(report.is_unanswered)
+    # Without a noted version, the file could be that of an earlier job.
+    is_done = record.stale_done and _version_of(report.done_when) not in (ABSENT, record.stale_done)
+    stop_file = _stop_file(report)
+    is_left = _version_of(stop_file) == record.stale_stop != ABSENT
     facts = JobEnd(
         kind=report.kind,
         code=code,
         problem=report.problem,
         is_signaled=is_signaled,
-        was_stopped=bool(report.was_stopped) or has_obeyed or "TERM" in report.signals,
         may_hide_loss=_may_hide_loss(report),
         has_lost_node=bool(report.has_lost_node),
-        # The exit codes of finished.py; any other leaves the question open.
-        is_finished={"0": True, "3": False}.get(report.finished_code),
+        done_when=report.done_when,
+        is_done=bool(is_done),
+        stop_file=stop_file if is_left else "",
         scheduler=scheduler.title if report.job else "",
         is_preempted=is_preempted,
         is_ending=bool(report.job) and scheduler.is_ending(report),
+        is_unanswered=is_unanswered,
+        may_be_cancelled=is_unanswered and "TERM" in report.signals + report.rank_signals,
         restarts=count(report.restarts),
         max_restarts=count(report.max_restarts),
         client=record.client,
         can_resume=record.can_resume,
+        is_resumable=record.is_resumable,
     )
     # Only a failure soon after a restart may be the checkpoint's fault.
     if restarts and code and count(report.seconds_run) < AT_ONCE_S:
@@ -181,16 +192,19 @@ def facts_of(report: LaunchReport, record: JobRecord, restarts: Restarts | None)
         facts = facts._replace(checkpoint=checkpoint, failures=failures)
         facts = facts._replace(why_no_fallback=why_no_fallback)
 
-    # Progress is known only from --checkpoints, or from the record of a client that has stopped for
-    # the signal. Any other program gets the benefit of the doubt, up to --max-restarts.
-    if restarts is None and not record.is_preempted:
+    # A program that stops by its own clock has had its time, and so has one that ends with 0 in
+    # doubt. Otherwise a doubt that comes again in each allocation would never end the job.
+    has_left = code == 0 and not (facts.is_told_to_stop or facts.has_lost_node)
+    # Progress is known only from --checkpoints, or from a client's record. Any other program that
+    # was stopped gets the benefit of the doubt, up to --max-restarts.
+    if report.kind == "server" or not (restarts or record.client or has_left):
         return facts
     # A training that began at step 0 again also writes new files, which are no progress.
     has_new_file = restarts is not None and restarts.has_progressed and not record.has_repeated
     if record.has_progressed or has_new_file:
         return facts
     # An allocation that was cut short had no fair chance to get further, so it does not count.
-    is_time_limit = not is_preempted and _is_time_limit(report, record)
+    is_time_limit = has_left or (not is_preempted and _is_time_limit(report, record))
     idle = record.idle_allocations + is_time_limit
     if record.has_repeated:
         no_progress = BEGAN_ANEW
@@ -198,7 +212,8 @@ def facts_of(report: LaunchReport, record: JobRecord, restarts: Restarts | None)
         no_progress = restarts.no_progress() if restarts else RAN_IN_VAIN.format(count=idle)
     # With --checkpoints, a whole allocation without a new one suggests a wrong pattern or too rare
     # saves, which another would repeat. A client gets more, since a long start may fill a cache.
-    max_idle = 1 if restarts else record.max_idle_allocations
+    # So does a job that may have been preempted, for all that is known.
+    max_idle = 1 if restarts and not is_unanswered else record.max_idle_allocations
     return facts._replace(
         idle_time_limits=idle,
         # idle + 1 is out of reach: only a time limit may end the job for lack of progress.
@@ -230,16 +245,30 @@ def _may_hide_loss(report: LaunchReport) -> bool:
     recover from a loss, it is killed or crashes.
     """
     # The exit code 0 after a loss is known of Open MPI. The trainer is doubted under any MPI, since
-    # its files settle the question (finished.py).
-    if report.launcher != "mpirun" or not (
-        report.kind == "training" or "Open MPI" in report.library
-    ):
+    # its record settles the question.
+    is_trainer = report.kind == "training"
+    if report.launcher != "mpirun" or not (is_trainer or "Open MPI" in report.library):
         return False
     if report.elastic != "never":
         # 128 plus SIGABRT, SIGKILL and SIGSEGV.
         return report.code in ("0", "134", "137", "139")
-    # A job on one node cannot lose a node and still run this script.
-    return report.code == "0" and report.nodes != "1"
+    # A job on one node cannot lose a node and still run this script. For other programs, which may
+    # have no word to give, job.sh's probe of the nodes tells.
+    return is_trainer and report.code == "0" and report.nodes != "1"
+
+
+def _version_of(file: str) -> str:
+    """Return a text that changes when a file is written or replaced, whatever the clocks say."""
+    with contextlib.suppress(OSError):
+        status = os.stat(os.path.expanduser(file))
+        return f"{status.st_mtime_ns} {status.st_size}"
+    return ABSENT
+
+
+def _stop_file(report: LaunchReport) -> str:
+    """Return the file that --save-command makes, such as VASP's STOPCAR; "" if it names none."""
+    match = _STOP_FILE.search(report.save_command)
+    return match[1] if match else ""
 
 
 def _restarts(report: LaunchReport, arguments: Sequence[str]) -> Restarts:
@@ -255,7 +284,6 @@ def _restarts(report: LaunchReport, arguments: Sequence[str]) -> Restarts:
         return Restarts(
             report.job_file,
             report.checkpoints,
-            report.command_digest,
             arguments,
             has_ended,
             trusts_times=report.checkpoint_order == "time",
@@ -268,21 +296,20 @@ def _status_file(report: LaunchReport) -> Path:
 
 
 def _finish(
-    report: LaunchReport, record: JobRecord, code: int, is_ending: bool = False
+    report: LaunchReport, record: JobRecord, code: int, is_final: bool
 ) -> Iterator[AnswerLine]:
-    """End the job. Its record stays only if a later start needs it."""
-    # From Slurm 24.05 on, a job keeps the mark of a preemption through its own requeue. At its end
-    # Slurm then calls it PREEMPTED, or requeues it once more. But a job that Slurm is ending has
-    # work left, and a final_code would keep its next allocation from launching.
-    may_mislead = record.was_preempted and not is_ending
+    """End the job. Its record stays only if a later start needs it.
+
+    is_final: whether the scheduler may requeue the job, although nothing must be launched again.
+    """
     with contextlib.suppress(OSError):
         # --follow cannot trust Slurm's state then, nor find the last of a chain of jobs by itself.
         # Under PBS, schedulers.sh writes this file.
-        if report.scheduler == "slurm" and report.log and (may_mislead or report.first_job):
+        if report.scheduler == "slurm" and report.log and (is_final or report.first_job):
             _status_file(report).write_text(f"{report.job} {code}\n")
         if code == 0:
             job_record.remove_finished_trainings(report.job_file)
-        if may_mislead:
+        if is_final:
             job_record.write(report.job_file, record._replace(final_code=code))
         # After a failure a used record stays, since the scheduler may still requeue the job.
         elif code == 0 or not record.is_used:

@@ -100,9 +100,6 @@ def _read(folder: Path, like: Options | None, ranks: int) -> StepTime | None:
 def summary(folder: Path) -> dict:
     """Return the contents of a finished run's summary.json. Raises: one of UNREADABLE."""
     path = folder / "summary.json"
-    # finished.py tells a missing summary from one that cannot be read.
-    if not path.exists():
-        raise FileNotFoundError(path)
     fields = json.loads(_tail(path, SUMMARY_BYTES))
     if not isinstance(fields, dict) or not isinstance(fields["options"], dict):
         raise ValueError(f"{path} is not the summary of a run")

@@ -13,7 +13,7 @@ job has got further in this allocation. It has, if it has saved or finished
     a training that starts from the weights that the last allocation saved.
 
 job.sh decides what follows (submit/decision.py). In any other batch script the exit code must: it
-is 2 for a job that gets no further, and there each signal counts as a time limit.
+is 2 for a job that gets no further or does not resume, and each signal counts as a time limit.
 
 Nothing here is collective. Every rank reads the record once, before rank 0 writes it, so all come
 to the same verdict.
@@ -36,7 +36,7 @@ from hpcai.common import environment, job_record, log
 from hpcai.common.batch_job import batch_job
 from hpcai.common.job_record import JobRecord
 from hpcai.common.text import counted
-from hpcai.errors import Preempted, UsageError
+from hpcai.errors import HpcaiError, Preempted, UsageError
 
 REQUEUE = 85
 """The exit code by which a job asks for a restart."""
@@ -100,7 +100,7 @@ class RequeueGuard:
             follows the one on the job's first ranks.
 
     Attributes:
-        can_resume: False if the program has told it never to resume.
+        can_resume: False if it never resumes, or only if asked. Its job is then not requeued.
         weights: the checkpoint or run from whose weights it starts, if any.
     """
 
@@ -126,21 +126,33 @@ class RequeueGuard:
         self.can_resume = True
         self.weights = ""
 
+    @property
+    def refusal(self) -> str:
+        """Why the job is not requeued after a stop of any of the process's trainings, if so."""
+        return self._allocation.refusal
+
     def may_start(self) -> bool:
         """Return False if the allocation is ending, as when a sweep goes on after an exception.
 
         The scheduler signals only once, so a further training would run until it is killed. But a
         program that takes its stopped training up again withdraws the request for a requeue.
+
+        From here on the record says that a training has begun, so that no exit code passes for its
+        end: mpirun may end with 0 when all ranks are lost.
         """
         allocation = self._allocation
-        if allocation.stopped is None:
-            return True
-        # "" is a stop whose directory was not known, so this training may be the stopped one.
-        # Without a job file, as in a start by hand, the signal need not have announced an end.
-        if allocation.path and allocation.stopped not in ("", self._directory):
-            return False
-        self.withdraw()
+        if allocation.stopped is not None:
+            # "" is a stop whose directory was not known, so this training may be the stopped one.
+            # Without a job file, as in a start by hand, the signal need not have announced an end.
+            if allocation.path and allocation.stopped not in ("", self._directory):
+                return False
+            self.withdraw()
+        self._update(has_begun=True, has_finished=False, can_resume=self.can_resume)
         return True
+
+    def switch_to(self, rank: int) -> None:
+        """Note this process's rank after a failure, since a new rank 0 takes the record over."""
+        self._is_root = rank == 0
 
     def begin(self, step: int, has_own_checkpoint: bool = False) -> None:
         """Note the training's first step, and warn if it repeats steps.
@@ -177,7 +189,7 @@ class RequeueGuard:
             )
         # Without a record, only the scheduler's count of restarts hints at repeated steps. Only
         # the first training is judged, since an ensemble's next member rightly begins at step 0.
-        if not (step or allocation.path or allocation.record.has_begun) and batch_job().restarts:
+        if not (step or allocation.path or allocation.finished) and batch_job().restarts:
             self._warn(
                 "this job was requeued, but its training begins at step 0. If it had saved a "
                 f"checkpoint, it now repeats finished steps. To resume, {self._how_to_resume}"
@@ -185,8 +197,6 @@ class RequeueGuard:
         # A program that begins above step 0 in the same directory does resume: its newest
         # checkpoint may only have been damaged. So it keeps the usual number of idle allocations.
         has_repeated = self._is_repeating and not (step and is_same_directory)
-        # job.sh must not take the end of the training before this one for the end of the job.
-        self._change(has_begun=True, has_finished=False)
         # With this flag one idle allocation ends the job, so it is set only if no other training
         # has finished here.
         self._change(has_repeated=has_repeated and not allocation.finished)
@@ -198,6 +208,7 @@ class RequeueGuard:
         """
         if self.can_resume and os.environ.get("HPCAI_RESUME") != "auto":
             self.can_resume = False
+            self._update(can_resume=False)
             self._warn(
                 f"{reason}. So a signal saves a checkpoint, but a job is not requeued. To resume "
                 "anyway, start with HPCAI_RESUME=auto"
@@ -259,10 +270,18 @@ class RequeueGuard:
             )
         # The dict drops duplicates and keeps the order, so the limit forgets the oldest digests.
         finished = tuple(dict.fromkeys((*finished, self._digest)))[-MAX_FINISHED:]
-        self._change(has_finished=True, has_repeated=False, finished=finished)
-        # Without a file there is no outdated record to correct, and none need be left behind.
-        if os.path.exists(allocation.path):
-            self._write()
+        self._update(has_finished=True, has_repeated=False, finished=finished)
+
+    def abandon(self, error: BaseException) -> None:
+        """Note that an exception has left the training.
+
+        The program's own exception, as of a pruned trial, is no interruption, and the program's
+        exit code says what follows. hpcai's errors and Ctrl-C leave an unfinished training.
+        """
+        if isinstance(error, Preempted):
+            self.conclude(error)
+        elif not isinstance(error, HpcaiError | KeyboardInterrupt):
+            self._update(has_begun=False, is_resumable=True)
 
     def stop(self) -> str:
         """Ask for another allocation, after a signal. Return the reason if the job gets none."""
@@ -271,8 +290,9 @@ class RequeueGuard:
         if allocation.stopped is None:
             # job.sh counts idle allocations itself, since it can tell a preemption from a time
             # limit.
-            if not (allocation.record.is_supervised or allocation.record.has_progressed):
-                self._change(idle_allocations=allocation.earlier.idle_allocations + 1)
+            if not allocation.record.is_supervised:
+                if not allocation.record.has_progressed:
+                    self._change(idle_allocations=allocation.earlier.idle_allocations + 1)
                 allocation.refusal = self._why_refused()
             self._change(is_preempted=not allocation.refusal)
             self._change(can_resume=self.can_resume, has_finished=False)
@@ -300,10 +320,7 @@ class RequeueGuard:
         self._allocation.stopped = None
         ending.replace_failure_code(1)
         self._allocation.refusal = ""
-        self._change(is_preempted=False)
-        # Without a file there is no request to take back, and none need be left behind.
-        if os.path.exists(self._allocation.path):
-            self._write()
+        self._update(is_preempted=False, has_begun=False)
 
     def _is_warm(self) -> bool:
         """Return whether the training starts from the weights that the last allocation saved.
@@ -324,6 +341,12 @@ class RequeueGuard:
         so again, so its limit is lower (see `JobRecord.max_idle_allocations`).
         """
         record = self._allocation.record
+        if not self.can_resume and batch_job().id:
+            return (
+                "a signal has stopped the training, which does not resume by itself, so the job is "
+                "not requeued. To continue, start it with HPCAI_RESUME=auto, and without "
+                'resume="never"'
+            )
         if record.idle_allocations < record.max_idle_allocations:
             return ""
         if record.has_repeated:
@@ -345,6 +368,12 @@ class RequeueGuard:
     def _change(self, **fields: Any) -> None:
         """Change the record that all trainings of the process share, in memory until `_write`."""
         self._allocation.record = self._allocation.record._replace(**fields)
+
+    def _update(self, **fields: Any) -> None:
+        """Change the record, and correct its file. Without a file, none need be left behind."""
+        self._change(**fields)
+        if os.path.exists(self._allocation.path):
+            self._write()
 
     def _write(self) -> None:
         """Store the record, on one rank.

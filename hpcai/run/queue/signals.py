@@ -109,7 +109,8 @@ def recording(names: Sequence[str], answer: str = RUN_ANSWERS) -> Iterator[None]
     except (Preempted, SystemExit) as stop:
         if isinstance(stop, Preempted):
             guard.conclude(stop)
-        if _hand_back(of_submitit):  # submitit would record an Exception as the job's result
+        # submitit would record an Exception as the job's result.
+        if not guard.refusal and _hand_back(of_submitit):
             raise SystemExit(REQUEUE) from stop
         raise
     else:
@@ -331,7 +332,7 @@ def check(votes: Sequence[float] | Array, step: int, written: bool = True) -> Pr
         outcome = f"Could not save step {step:,}, so the steps since the last checkpoint are lost"
     return Preempted(
         f"{_cause(exit_code)} stopped the run. {outcome}. To resume, start it again with "
-        f"--resume auto (exit code {exit_code}).",
+        f"HPCAI_RESUME=auto or --resume auto (exit code {exit_code}).",
         exit_code,
     )
 

@@ -180,7 +180,8 @@ class WatchedTraining(contextlib.ExitStack):
             self.enter_context(
                 signals.recording(site_signals.added_to(names), HANDLED_SIGNAL_NOTICE)
             )
-            self.push(lambda kind, *_: self._requeue.finish() if kind is None else None)
+            guard = self._requeue
+            self.push(lambda kind, error, _: guard.abandon(error) if error else guard.finish())
             if not self._requeue.may_start():
                 signals.repeat_last()
 
