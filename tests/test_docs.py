@@ -202,7 +202,7 @@ OTHERS = {
         "nodes ranks-per-node time account follow sweep launcher max-restarts signal-seconds "
         "cpus-per-rank gpus-per-rank max-parallel scheduler sbatch qsub select queue partition "
         "checkpoints restart-args save-signal save-command resubmit log-dir restart pt check-time "
-        "checkpoint-order fill-command no-fill-command"
+        "done-when checkpoint-order fill-command no-fill-command"
     ),
     "hpcai bench": (
         "seconds json collectives forecast batch-per-rank link-gbit latency-us link-file compute-ms "

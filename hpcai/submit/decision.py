@@ -216,7 +216,7 @@ RULES = (
     # Any exit code may be the interruption's effect, so the retries below must not blame it on the
     # checkpoint. A program's own error comes again in the next allocation, and ends the job there.
     RequeueRule(
-        "its end is in doubt, and it can resume",
+        "the program's end is in doubt, and it can resume",
         lambda end: end.doubt and end.resumes,
         "requeue",
         f"{_ENDED} {{doubt}}",
@@ -256,7 +256,7 @@ RULES = (
     ),
     # Falling back costs work, so one failure is not enough: a GPU may just have been busy.
     RequeueRule(
-        "a restart from `--checkpoints` fails within 10 minutes, unsaved",
+        "a restart from `--checkpoints` fails within 10 minutes, before a save",
         lambda end: end.checkpoint and not end.failures,
         "retry",
         f"warning: {_DIED}; trying the same again, since the error may pass",

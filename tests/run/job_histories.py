@@ -265,7 +265,7 @@ class Program:
             except OSError:
                 checkpoint = decide("end", code="1")
             else:
-                decide("end", code="0", signals="USR1,", was_stopped="1")
+                decide("end", code="0", signals="USR1,")
 
 
 CLIENTS = {"run": Run, "fit": Fit, "lightning": Lightning, "trainer": Trainer, "program": Program}

@@ -219,6 +219,46 @@ def test_a_program_that_catches_preempted_is_requeued(job, words):
     assert job.read("steps").split() == ["1", "2", "3", "4"]
 
 
+OWN_CLOCK = """step=$(($(ls *.chk | wc -l) + 1))
+    ((step > $LAST)) || save ${1#--x=}$step.chk
+    ((step < 2)) || save ${DONE:-other}"""
+
+
+@pytest.mark.promise
+def test_a_program_that_stops_by_its_own_clock_runs_until_it_is_done(job):
+    write(job.folder / "done-b", "of an earlier job")
+    job.submit(
+        "--sweep x=a,b --done-when done-{x} --checkpoints '{x}*.chk' -- ./work",
+        OWN_CLOCK,
+    )
+    variables = {"SLURM_ARRAY_TASK_ID": "1", "LAST": "2", "DONE": "done-b"}
+    assert [job.allocation(**variables) for _ in range(2)] == ["requeued", 0], job.log
+
+
+def test_a_program_that_is_never_done_ends_when_it_gets_no_further(job):
+    job.submit("--done-when done --checkpoints '*.chk' -- ./work", OWN_CLOCK)
+    assert [job.allocation(LAST="1") for _ in range(2)] == ["requeued", 2], job.log
+
+
+@pytest.mark.parametrize(
+    "name, options, ends",
+    [
+        pytest.param("USR1", "", [86], marks=pytest.mark.promise),
+        ("TERM", "--checkpoints '*.chk'", ["requeued", 0]),
+        ("INT", "--done-when 1.chk", [0]),
+        ("INT", "", [86]),
+    ],
+)
+def test_a_signal_to_the_ranks_alone_is_an_interruption(job, name, options, ends):
+    """As after `scancel --signal`, which reaches all processes of the steps."""
+    write(job.folder / "bin/mpirun", '#!/bin/bash\nexec setsid -w env --default-signal "$@"\n')
+    program = (
+        f"[[ -e 1.chk ]] && exit; trap 'save 1.chk' {name}; sleep 1; kill -{name} 0; sleep 0.5"
+    )
+    job.submit(f"--launcher mpirun {options} -- ./work", program)
+    assert [job.allocation() for _ in ends] == ends, job.log
+
+
 def link_to_mpi(folder, version_text):
     """Build ./solver, which is linked to a library in mpi/lib that gives this version."""
     (folder / "mpi/lib").mkdir(parents=True)

@@ -9,7 +9,7 @@ import pytest
 
 from hpcai.submit import script
 from tests.support.command import pretend
-from tests.support.submit.batch_script import CANNOT_SAY, OPEN_MPI, PYTHON_PATH, script_run
+from tests.support.submit.batch_script import FINISHES, OPEN_MPI, PYTHON_PATH, script_run
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
@@ -21,6 +21,7 @@ CRAY = {
 }
 
 ELASTIC = OPEN_MPI | {"SLURM_NNODES": "1", "HPCAI_ELASTIC": "shrink"}
+LOST = "ranks or a node may have been lost; requeued"
 ENDS = {
     "a checkpoint": ("exit 85", {}, 0, "requeue 41\n", "requeued, it goes on"),
     "a task of an array": (
@@ -43,74 +44,36 @@ ENDS = {
     "not too often": ("exit 85", {"SLURM_RESTART_COUNT": "2"}, 0, "requeue 41\n", "restarts: 2"),
     "an error": ("exit 3", {}, 3, "", "exit code 3"),
     "finished": ("exit 0", {}, 0, "", "exit code 0"),
-    "finished under mpirun": ("exit 0", OPEN_MPI | {"ping": "exit 1"}, 0, "", "exit code 0"),
-    "a lost node under mpirun": (
+    "finished under mpirun": (FINISHES, OPEN_MPI | {"ping": "exit 1"}, 0, "", "exit code 0"),
+    "unfinished under mpirun": ("exit 0", OPEN_MPI, 0, "requeue 41\n", LOST),
+    "a lost node": (
         "exit 0",
-        OPEN_MPI | {"finished": 3},
-        0,
-        "requeue 41\n",
-        "ranks or a node were lost; requeued",
-    ),
-    "a lost node, files do not say": (
-        "exit 0",
-        CANNOT_SAY | {"ping": "exit 1"},
+        OPEN_MPI | {"ping": "exit 1"},
         0,
         "requeue 41\n",
         "a node was lost; requeued",
     ),
     "a lost node, too often": (
         "exit 0",
-        OPEN_MPI | {"finished": 3, "SLURM_RESTART_COUNT": "3"},
+        OPEN_MPI | {"SLURM_RESTART_COUNT": "3"},
         85,
         "",
         "restarted 3 times",
     ),
-    "no lost node, files do not say": ("exit 0", CANNOT_SAY, 0, "", "exit code 0"),
     "a probe that fails once": (
-        "exit 0",
-        CANNOT_SAY | {"ping": "[[ $(wc -l < {pings}) == 2 ]]"},
-        0,
+        "exit 3",
+        OPEN_MPI | {"ping": "[[ $(wc -l < {pings}) == 2 ]]"},
+        3,
         "",
-        "exit code 0",
+        "exit code 3",
     ),
-    "mpirun on one node": (
-        "exit 0",
-        OPEN_MPI | {"finished": 3, "SLURM_NNODES": "1"},
-        0,
-        "",
-        "exit code 0",
-    ),
-    "all ranks lost under ulfm": (
-        "exit 0",
-        ELASTIC | {"finished": 3},
-        0,
-        "requeue 41\n",
-        "ranks or a node were lost; requeued",
-    ),
-    "finished under ulfm": ("exit 0", ELASTIC, 0, "", "exit code 0"),
-    "mpirun killed under ulfm": (
-        "exit 137",
-        ELASTIC | {"finished": 3},
-        0,
-        "requeue 41\n",
-        "ranks or a node were lost; requeued",
-    ),
-    "mpirun crashed under ulfm": (
-        "exit 134",
-        ELASTIC | {"finished": 3},
-        0,
-        "requeue 41\n",
-        "ranks or a node were lost; requeued",
-    ),
-    "mpirun killed under ulfm at the end": ("exit 137", ELASTIC, 0, "", "exit code 0"),
-    "mpirun killed under ulfm, files do not say": (
-        "exit 137",
-        CANNOT_SAY | ELASTIC,
-        137,
-        "",
-        "exit code 137",
-    ),
-    "mpirun killed": ("exit 137", OPEN_MPI | {"finished": 3}, 137, "", "exit code 137"),
+    "mpirun on one node": ("exit 0", OPEN_MPI | {"SLURM_NNODES": "1"}, 0, "", "exit code 0"),
+    "all ranks lost under ulfm": ("exit 0", ELASTIC, 0, "requeue 41\n", LOST),
+    "finished under ulfm": (FINISHES, ELASTIC, 0, "", "exit code 0"),
+    "mpirun killed under ulfm": ("exit 137", ELASTIC, 0, "requeue 41\n", LOST),
+    "mpirun crashed under ulfm": ("exit 134", ELASTIC, 0, "requeue 41\n", LOST),
+    "mpirun killed under ulfm at the end": (f"{FINISHES}; exit 137", ELASTIC, 0, "", "code 0"),
+    "mpirun killed": ("exit 137", OPEN_MPI, 137, "", "exit code 137"),
     "without Slurm": (
         "exit 85",
         {"SLURM_JOB_ID": "", "fails": 99},
@@ -120,6 +83,13 @@ ENDS = {
     ),
     "squeue fails": ("exit 85", {"fails": 3}, 0, "requeue 41\n", "requeued, it goes on"),
     "squeue never answers": ("exit 85", {"fails": 99}, 0, "requeue 41\n", "requeued, it goes on"),
+    "squeue never answers after TERM": (
+        "kill -TERM $PPID; exit 85",
+        {"fails": 99},
+        85,
+        "",
+        "may have been cancelled",
+    ),
     "squeue fails, then says that the job ends": (
         "exit 85",
         {"fails": 3, "state": "COMPLETING"},
@@ -156,7 +126,7 @@ def test_how_training_ends_decides_whether_the_job_is_requeued(monkeypatch, tmp_
             "trap 'echo got USR1; exit 85' USR1; touch {ready}; while :; do sleep 0.1; done",
             "a checkpoint is written; requeued",
         ),
-        ("touch {ready}; exec sleep 1000", "before training had begun; requeued"),
+        ("touch {ready}; exec sleep 1000", "after a signal; requeued"),
     ],
 )
 def test_signals_reach_training_as_usr1(monkeypatch, tmp_path, strike, does, words):

@@ -19,12 +19,28 @@ PREEMPTED = {"is_preempted": True}
 OWN = {"kind": "checkpoints"}
 TRAINER = {"kind": "training"}
 HIDDEN = {"may_hide_loss": True}
+DONE = {"done_when": "f", "is_done": True}
+NEVER = {"client": "stopped", "can_resume": False}
 DIED = OWN | {"code": 3, "checkpoint": "c"}
 
 ENDS = {
     "success": ({}, "finish", 0),
     "an error": ({"code": 3}, "finish", 3),
-    "success after the signal": (SIGNALED, "finish", 0),
+    "0 after the signal": (SIGNALED, "finish", 86),
+    "0 after the signal, and 85 before": (SIGNALED | {"is_resumable": True}, "requeue", 85),
+    "0 without an answer": ({"is_unanswered": True}, "finish", 86),
+    "0 without an answer, with checkpoints": (OWN | {"is_unanswered": True}, "requeue", 85),
+    "no answer is not the checkpoint's fault": (DIED | {"is_unanswered": True}, "requeue", 85),
+    "no answer after TERM": ({"code": 85, "may_be_cancelled": True}, "finish", 85),
+    "done": (SIGNALED | DONE, "finish", 0),
+    "done, then killed": (OWN | SIGNALED | DONE | {"code": 143}, "finish", 0),
+    "done, then an error": (DONE | {"code": 3}, "finish", 3),
+    "not done": ({"done_when": "f"}, "finish", 86),
+    "not done, with checkpoints": (OWN | {"done_when": "f"}, "requeue", 85),
+    "not done after a training": ({"done_when": "f", "client": "finished"}, "requeue", 85),
+    "a stop file is left": (OWN | {"stop_file": "STOP"}, "finish", 86),
+    "a training has only begun": ({"client": "began"}, "requeue", 85),
+    "a training fails": ({"client": "began", "code": 1}, "finish", 1),
     "an early signal": (SIGNALED | {"code": None}, "requeue", 85),
     "no launcher": ({"problem": "{x}", "code": 2}, "finish", 2),
     "a problem that the signal may have caused": (
@@ -32,30 +48,34 @@ ENDS = {
         "requeue",
         85,
     ),
-    "a time budget": ({"client": "stopped", "can_resume": False}, "finish", 0),
-    "a warm start": ({"client": "stopped", "can_resume": False, "code": 85}, "requeue", 85),
+    "never resumes": (NEVER | {"code": 85}, "finish", 85),
+    "never resumes, and ends with 0": (NEVER, "finish", 85),
+    "never resumes, and is lost": (NEVER | {"client": "began"}, "finish", 86),
+    "never resumes, but restarts do": (NEVER | OWN, "requeue", 85),
     "a sweep swallows the stop": ({"client": "stopped"}, "requeue", 85),
     "Hydra turns 85 into 1": ({"client": "stopped", "code": 1}, "requeue", 85),
     "85": ({"code": 85}, "requeue", 85),
-    "saved with 0": (OWN | {"was_stopped": True}, "requeue", 85),
+    "saved with 0": (OWN | SIGNALED, "requeue", 85),
     "saved on Slurm's TERM": (OWN | PREEMPTED, "requeue", 85),
     "killed by Slurm's TERM soon after a restart": (DIED | PREEMPTED, "requeue", 85),
-    "any program under Slurm's TERM": (PREEMPTED, "requeue", 85),
+    "any program under Slurm's TERM": (PREEMPTED | {"code": 143}, "requeue", 85),
+    "any program ends with 0 on it": (PREEMPTED, "finish", 86),
     "finished in the grace time": (PREEMPTED | {"client": "finished"}, "finish", 0),
     "killed after its training": (PREEMPTED | {"client": "finished", "code": 143}, "requeue", 85),
     "a server moves": (SIGNALED | {"kind": "server"}, "requeue", 85),
     "a server loses a rank": ({"kind": "server", "code": 137}, "requeue", 85),
     "a server's wrong option": ({"kind": "server", "code": 2}, "finish", 2),
     "the trainer is killed while it starts": (TRAINER | SIGNALED | {"code": 138}, "requeue", 85),
-    "a failure after the signal": (SIGNALED | {"client": "began", "code": 1}, "finish", 1),
+    "a failure after the signal": (SIGNALED | {"client": "began", "code": 1}, "requeue", 85),
     "no handler": (SIGNALED | {"code": 138}, "finish", 138),
     "mpirun is killed at the end": (
-        TRAINER | HIDDEN | {"is_finished": True, "code": 137},
+        TRAINER | HIDDEN | {"client": "finished", "code": 137},
         "finish",
         0,
     ),
-    "mpirun hides a loss": (TRAINER | HIDDEN | {"is_finished": False}, "requeue", 85),
-    "a lost node": (HIDDEN | {"has_lost_node": True}, "requeue", 85),
+    "mpirun hides a loss": (TRAINER | HIDDEN, "requeue", 85),
+    "a lost node": ({"has_lost_node": True}, "finish", 86),
+    "a training's ranks are lost": (HIDDEN | {"client": "began"}, "requeue", 85),
     "a lost node is not the checkpoint's fault": (DIED | {"has_lost_node": True}, "requeue", 85),
     "a first failure": (DIED, "retry", 3),
     "a second": (DIED | {"failures": 1}, "retry", 3),
@@ -195,9 +215,28 @@ def test_following_takes_the_result_of_the_run_before_slurms(monkeypatch, tmp_pa
     assert slurm.follow("7", [tmp_path / "slurm-7.log"]) == code
 
 
-@pytest.mark.parametrize("restarts, is_warned", [("0", False), ("1", True)])
-def test_a_stop_file_that_may_have_ended_a_restart_is_named(tmp_path, restarts, is_warned):
-    facts = {"kind": "checkpoints", "checkpoints": f"{tmp_path}/*.chk", "save_command": "touch X"}
-    facts |= {"code": "0", "seconds_run": "2", "restarts": restarts, "scheduler": "slurm"}
-    lines = supervise.statements(LaunchReport(event="end", job_file=f"{tmp_path}/job", **facts))
-    assert (supervise.MAY_BE_LEFT in str(lines)) == is_warned
+@pytest.mark.parametrize("line", ["touch STOP", "sync; echo 'LSTOP = .TRUE.' > \"STOP\""])
+@pytest.mark.parametrize("is_deleted, code", [(True, "0"), (False, "86")])
+def test_a_stop_file_may_have_ended_a_restart(ask, monkeypatch, tmp_path, line, is_deleted, code):
+    monkeypatch.chdir(tmp_path)
+    facts = {"kind": "checkpoints", "checkpoints": "*.chk", "save_command": line}
+    Path("STOP").touch()
+    ask("begin", **facts)
+    if is_deleted:
+        Path("STOP").unlink()
+    assert ask(code="0", **facts)["code"] == code
+
+
+def test_a_doubt_that_comes_again_ends_the_job(ask):
+    actions = []
+    for _ in range(3):
+        ask("begin", kind="training")
+        answer = ask(kind="training", code="0", is_unanswered="1")
+        actions.append(answer["action"])
+    assert (actions, answer["code"]) == (["requeue", "requeue", "finish"], "2")
+
+
+def test_the_scheduler_does_not_restart_a_training_that_never_resumes(ask, tmp_path):
+    job_record.write(tmp_path / "job", JobRecord(is_preempted=True, can_resume=False))
+    assert ask(code="85", state="COMPLETING")["action"] == "finish"
+    assert ask("begin")["action"] == "finish"

@@ -288,6 +288,28 @@ def test_following_a_job_that_was_killed(pbs, submit, tmp_path, history, code):
     assert submit("--follow", "--", "./work")[0] == code
 
 
+def test_a_script_that_a_signal_kills_leaves_no_success(pbs, submit, tmp_path):
+    (tmp_path / "work").write_text("#!/bin/bash\nkill -HUP $BATCH")
+    with (tmp_path / "site.sh").open("a") as site:
+        site.write("\nexport BATCH=$$")
+    assert submit("--follow", "--", "./work")[0] == 1
+
+
+@pytest.mark.parametrize("options, code", [([], 86), (["--done-when=done"], 0)])
+def test_a_server_that_does_not_answer_needs_the_word(pbs, submit, tmp_path, options, code):
+    (tmp_path / "work").write_text("#!/bin/bash\ntouch done")
+    with (tmp_path / "site.sh").open("a") as site:
+        site.write("\nqstat() { false; }; sleep() { :; }")
+    assert submit("--follow", *options, "--", "./work")[0] == code
+
+
+def test_a_job_that_is_deleted_while_qsub_fails_has_no_successor(pbs, submit, tmp_path):
+    (tmp_path / "work").write_text(f"#!/bin/bash\ntouch {pbs.folder}/full; exit 85")
+    with (tmp_path / "site.sh").open("a") as site:
+        site.write(f"\nsleep() {{ rm {pbs.folder}/full; kill -TERM $$; }}")
+    assert (submit("--follow", "--", "./work")[0], pbs.jobs()) == (85, ["1"])
+
+
 def test_a_full_queue_ends_the_run_with_85(pbs, submit, tmp_path):
     with (tmp_path / "site.sh").open("a") as site:
         site.write(f"\ntouch {pbs.folder}/full; kill -USR1 $$; sleep() {{ :; }}")
@@ -365,7 +387,7 @@ def test_training_goes_on_if_mpirun_ends_with_0_before_the_run_is_finished(
         "--steps=1",
     )
     assert (code, pbs.jobs()) == (85, ["1", "2"])
-    assert "ranks or a node were lost; requeued as job 2." in out
+    assert "ranks or a node may have been lost; requeued as job 2." in out
 
 
 SAVES_BY_ITSELF = """#!/bin/bash

@@ -97,7 +97,7 @@ ENDS = {
     "85 after scancel": ("exit 85", {"state": "COMPLETING"}, 85, False),
     "success": ("exit 0", OPEN_MPI, 0, False),
     "an error": ("exit 3", {}, 3, False),
-    "a lost node": ("exit 0", OPEN_MPI | {"ping": "exit 1"}, 0, True),
+    "a lost node": ("exit 0", OPEN_MPI | {"ping": "exit 1"}, 86, False),
     "USR1 handled": (
         "trap 'exit 85' USR1; touch bin/ready; while :; do sleep 0.1; done",
         SIGNALLED,

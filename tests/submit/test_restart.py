@@ -98,6 +98,8 @@ HISTORIES = {
     "copied in the queue": "start 10@1 20@2 preemption +10 start=20",
     "copied after a kill": "start 10@1 20@2 +10 start=20",
     "a new job knows the order": "start 2@1 1@2 error ~2 submit start=1",
+    "also of a finished one": "start 2@1 1@2 success submit start=1",
+    "a finished one is purged": "a@1 start=a success -a start",
     "a milestone is brought back": "start 900@2 preemption 100@3 start=900",
     "the same after a kill": "900@2 start=900 100@3 start=900",
     "best is rewritten in the queue": "start best@1 last@2 preemption best@3 start=last",
@@ -120,6 +122,7 @@ EVENT=FILE must resume from that file.
 
 REPORTS = {
     "start": {"event": "begin"},
+    "success": {"code": "0"},
     "failure": {"code": "1"},
     "error": {"code": "1", "seconds_run": "9999"},
     "preemption": {"code": "143", "signals": "USR1,", "seconds_left": "9999"},
@@ -127,11 +130,10 @@ REPORTS = {
 }
 
 
-def decide(event, job="job", command="solver"):
+def decide(event, job="job"):
     """Return the checkpoint of the next launch, or "ends" for exit code 2; and the log."""
     facts = {"event": "end", "kind": "checkpoints", "scheduler": "slurm", "job": "7"}
     facts |= {"job_file": f"../logs/{job}", "checkpoints": "*"}
-    facts["command_digest"] = search.digest_of(command)
     report = LaunchReport(restarts="1", max_restarts="9", **facts | REPORTS[event])
     lines = supervise.statements(report, ["{checkpoint}"])
     values = {name: value for _, name, value in lines}
@@ -209,13 +211,9 @@ def test_a_doubtful_order_is_told_before_the_queue_and_costs_no_file(beside_logs
     assert kept() == copies
 
 
-def test_another_command_is_warned_that_it_continues_an_unfinished_job(beside_logs, capsys):
-    decide("start", command="true a")
-    save("10")
-    decide("preemption", command="true a")
+def test_a_damaged_record_of_the_pattern_is_refused_before_the_queue(beside_logs, capsys):
+    decide("start")
     options = ["--dry-run", "--log-dir=../logs", "--checkpoints=*", "--restart-args={checkpoint}"]
-    assert not run(capsys, *options, "--", "true", "a")[2]
-    assert "another command line" in run(capsys, *options, "--", "true", "b")[2]
     (record,) = Path("../logs").glob(".checkpoints-*")
     record.write_text("{")
     code, _, err = run(capsys, *options, "--", "true", "a")
@@ -250,14 +248,6 @@ def test_without_creation_times_a_touch_counts_but_costs_no_file(beside_logs, mo
     save("20", 2)
     assert "has a higher number" in decide("preemption")[1]
     assert (decide("start")[0], kept()) == ("10", ["20 2"])
-
-
-def test_a_program_that_rewrites_its_checkpoints_gets_a_warning(beside_logs):
-    for at in (1, 2):
-        decide("start")
-        for name in "abc":
-            save(name, at)
-        assert ("overwritten" in str(decide("time-limit"))) == (at == 2)
 
 
 def test_a_checkpoint_that_grows_or_is_open_is_being_written(monkeypatch):
@@ -317,7 +307,7 @@ STOPS = {
         True,
     ),
     "never saves": (WORKS, "", 2, False),
-    "finishes": ("touch 1.chk bin/ready; until [ -e bin/struck ]; do :; done", "", 0, False),
+    "finishes": ("touch 1.chk bin/ready; until [ -e bin/struck ]; do :; done", "", 0, True),
 }
 
 
@@ -383,6 +373,13 @@ def test_a_preemption_that_only_slurm_tells_of_is_no_end_and_no_failure(allocati
     assert (outcome[2], outcome[1].count("restarting from")) == ("requeue 41\n", 1)
 
 
+@pytest.mark.promise
+@pytest.mark.parametrize("failures, is_requeued", [(12, False), (999, True)])
+def test_0_is_complete_only_if_the_controller_answers(allocation, failures, is_requeued):
+    code, log, requeued = allocation("touch 1.chk", fails=failures)
+    assert (code, bool(requeued)) == (0, is_requeued), log
+
+
 def test_a_search_ends_in_time_and_the_job_is_requeued(beside_logs, monkeypatch):
     monkeypatch.setattr(supervise, "SEARCH_S", (0.01, 0.01))
     monkeypatch.setattr(os, "scandir", lambda _: signal.pause())
@@ -416,11 +413,7 @@ def test_a_task_falls_back_and_its_names_stay_text(allocation, tmp_path):
     assert allocation(program, *options, SLURM_ARRAY_TASK_ID="1")[::2] == (0, "")
     assert Path("words").read_text() == f"--lr=[b]|x={tmp_path / names[0]}|$y *|[[]b]/*|"
     assert [os.path.getmtime(name) for name in names] == [100, 100]
-    assert not [
-        *tmp_path.glob("canary"),
-        *tmp_path.glob(".slurm*"),
-        *tmp_path.glob(".checkpoints*"),
-    ]
+    assert not [*tmp_path.glob("canary"), *tmp_path.glob(".slurm*")]
 
 
 @pytest.mark.parametrize(
@@ -449,6 +442,9 @@ def test_a_restart_that_dies(allocation, words, more, code, launches):
         ("--fill-command --sweep=lr=1,2 -- --epochs=1", "expected a program"),
         ("--checkpoints= -- true", "expected a pattern"),
         ("--checkpoints=a -- --epochs=1", "expected a program"),
+        ("--done-when=a -- --epochs=1", "expected a program"),
+        ("--done-when= -- true", "expected a value"),
+        ("--done-when=a --sweep=a=1,2 -- true", "differs between the tasks"),
         ("--checkpoints=a --save-signal=KILL -- true", "USR2"),
         ("--checkpoints=a --restart-args=it's -- true", "close its quotes"),
         ("--checkpoints=a -- true {checkpoint}", "in --restart-args"),

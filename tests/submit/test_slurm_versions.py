@@ -7,7 +7,7 @@ import pytest
 
 from hpcai.comm.launch.launcher import launch
 from hpcai.submit import allocation, launchers, logs, slurm
-from tests.support.submit.batch_script import CANNOT_SAY, script_run
+from tests.support.submit.batch_script import FINISHES, OPEN_MPI, script_run
 from tests.support.submit.fake_slurm import (
     VERSIONS,
     Allocation,
@@ -171,11 +171,11 @@ def test_daemons_and_the_probe_of_nodes_do_not_ask_for_the_whole_jobs_gpus(monke
     }
     ping = "[[ -z $SLURM_GPUS && $* == *--gres=none* ]]"
     code, _, requeued = script_run(
-        monkeypatch, tmp_path, "env -0 > variables", ping=ping, **CANNOT_SAY, **job
+        monkeypatch, tmp_path, "env -0 > variables; exit 3", ping=ping, **OPEN_MPI, **job
     )
     variables = recorded(tmp_path / "variables")
     assert (code, requeued, variables["SLURM_GPUS"], variables.get("SLURM_NTASKS_PER_GPU")) == (
-        0,
+        3,
         "",
         "1",
         None,
@@ -189,7 +189,7 @@ def test_bash_does_not_evaluate_counts_of_gpus(monkeypatch, tmp_path, name):
     job = Allocation("24.11" if name == "SLURM_GPUS" else "22.05", (2, 1), "1").variables() | {
         name: "a[$(touch canary)]"
     }
-    assert script_run(monkeypatch, tmp_path, "exit 0", **CANNOT_SAY, **job)[0] == 0
+    assert script_run(monkeypatch, tmp_path, FINISHES, **OPEN_MPI, **job)[0] == 0
     assert not (tmp_path / "canary").exists()
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.submit import __main__ as submit
-from hpcai.submit import checks, finished, logs, script, slurm, sweep, walltime
+from hpcai.submit import checks, logs, script, slurm, sweep, walltime
 from hpcai.train.options import parser
 from tests.support.command import pretend
 from tests.support.submit.batch_script import OPEN_MPI, script_run
@@ -298,34 +298,8 @@ def test_a_job_resumes_regardless_of_a_config_file(monkeypatch, tmp_path):
     # flags win, wherever the file is named
     assert parser.parse(["--resume", "auto", *flags.split()]).resume == "auto"
     script_run(monkeypatch, tmp_path, "exit 0", flags=flags, **OPEN_MPI)
-    for name in ("launched", "judged"):
-        received = (tmp_path / "bin" / name).read_text().split("hpcai.", 1)[1].split()[1:]
-        assert parser.parse(received).resume == "auto"
-
-
-@pytest.mark.parametrize(
-    "had, now, steps, saved_steps, code",
-    [
-        ({"epochs": 2}, ["--epochs", "2"], 24, [], 0),
-        ({"epochs": 2}, ["--epochs", "4"], 24, [], 3),
-        ({"epochs": 2}, ["--epochs", "1"], 24, [], 0),
-        ({"steps": 9}, ["--steps", "10"], 9, [], 3),
-        ({"steps": 9}, ["--steps", "10"], 9, [10], 0),
-        ({"steps": 9}, ["--steps", "9", "--help"], 9, [], 0),
-        ({"steps": 9}, ["--steps", "nine"], 9, [], 1),
-    ],
-)
-def test_files_tell_whether_a_run_is_finished(capsys, tmp_path, had, now, steps, saved_steps, code):
-    """Each epoch of the digits has 12 steps of 128 samples."""
-    flags = ["--run-dir", str(tmp_path / "run"), *now]
-    if code == 0 and "--help" not in now:
-        assert finished.main(flags) == finished.NOT_FINISHED
-    measured(tmp_path / "run", 1.0, made=steps, **had)
-    for step in saved_steps:
-        (tmp_path / "run" / "checkpoints" / f"step-{step:09d}").mkdir(parents=True)
-        (tmp_path / "run" / "checkpoints" / f"step-{step:09d}" / "manifest.json").write_text("{}")
-    assert finished.main(flags) == code
-    assert bool(capsys.readouterr().err) == (code == 1)
+    received = (tmp_path / "bin" / "launched").read_text().split("hpcai.", 1)[1].split()[1:]
+    assert parser.parse(received).resume == "auto"
 
 
 OWN = {
@@ -505,11 +479,10 @@ DAMAGED = {
 
 
 @pytest.mark.parametrize("case", DAMAGED)
-def test_a_damaged_summary_is_no_finished_run(tmp_path, case):
+def test_a_damaged_summary_gives_no_step_time(tmp_path, case):
     measured(tmp_path / "other", 5.0)
     (tmp_path / "other" / "summary.json").write_text(DAMAGED[case])
     assert walltime.measured(parser.parse(["--run-dir", str(tmp_path / "new")]), 2) is None
-    assert finished.main(["--run-dir", str(tmp_path / "other")]) == finished.NOT_FINISHED
 
 
 @pytest.mark.parametrize(
@@ -596,22 +569,6 @@ def test_a_task_that_an_array_does_not_have_trains_nothing(tmp_path):
         env={"SLURM_ARRAY_TASK_ID": "2"},
     )
     assert (done.returncode, done.stderr) == (2, "error: this script has tasks 0 to 1, not '2'\n")
-
-
-@pytest.mark.parametrize("now, code", [("2", 0), ("3", 3), (None, 3)])
-def test_a_run_that_has_stopped_early_is_finished_for_the_same_patience(tmp_path, now, code):
-    """Also where its epochs are more now."""
-    measured(tmp_path / "run", 1.0, made=24, epochs=20, patience=2)
-    path = tmp_path / "run" / "summary.json"
-    path.write_text(
-        json.dumps(json.loads(path.read_text()) | {"stopped_early": "stopped early after step 24"})
-    )
-    patience = [] if now is None else ["--patience", now]
-    for epochs in ("20", "40"):
-        assert (
-            finished.main(["--run-dir", str(tmp_path / "run"), "--epochs", epochs, *patience])
-            == code
-        )
 
 
 def test_a_run_ends_by_steps_or_epochs_whichever_comes_first():
@@ -733,6 +690,3 @@ def test_a_folder_of_data_files_must_exist_and_its_epochs_are_not_counted(capsys
     assert f"expected a folder, but there is no {tmp_path / 'data'}" in err
     (tmp_path / "data").mkdir()
     assert run(capsys, "--dry-run", "--", *flags)[0] == 0
-    measured(tmp_path / "run", 1.0, epochs=1)
-    assert finished.main(flags) == 1
-    assert "too large to count the steps of --epochs 2" in capsys.readouterr().err

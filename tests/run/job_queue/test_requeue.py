@@ -1,5 +1,6 @@
 """When a job is requeued, over several allocations. test_contract.py launches the clients."""
 
+import contextlib
 import errno
 import json
 import os
@@ -147,6 +148,35 @@ def test_a_program_may_take_its_stopped_training_up_again(codes, tmp_path):
     assert requeue.RequeueGuard("a").may_start()
     assert codes == [85, 1]
     assert not job_record.read(str(tmp_path / "job")).is_preempted
+
+
+@pytest.mark.parametrize(
+    "error, client", [(None, "finished"), (KeyError, ""), (UsageError, "began")]
+)
+def test_the_record_says_from_the_start_that_a_training_has_begun(tmp_path, error, client):
+    job_record.write(tmp_path / "job", JobRecord(is_supervised=True, has_finished=True))
+    with contextlib.suppress(KeyError, UsageError), Run(tmp_path / "run", comm=alone()):
+        assert job_record.read(tmp_path / "job").client == "began"
+        if error:
+            raise error("of the program")
+    assert job_record.read(tmp_path / "job").client == client
+
+
+def test_a_new_rank_0_takes_the_record_over(monkeypatch, tmp_path):
+    monkeypatch.setattr(requeue, "launch", lambda: mock.Mock(rank=1))
+    job_record.write(tmp_path / "job", JobRecord(has_begun=True))
+    guard = requeue.RequeueGuard("a", rank=1)
+    guard.switch_to(0)
+    guard.finish()
+    assert job_record.read(tmp_path / "job").client == "finished"
+
+
+def test_an_own_script_does_not_requeue_what_resumes_only_if_asked(codes, warnings, monkeypatch):
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    guard = requeue.RequeueGuard("a")
+    guard.resume_only_if_asked("a hook")
+    assert "HPCAI_RESUME=auto" in guard.stop()
+    assert codes == [2]
 
 
 def test_a_job_without_a_record_is_only_warned(codes, warnings, monkeypatch):

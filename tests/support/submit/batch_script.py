@@ -28,7 +28,6 @@ case "$1 $2" in
 "-m hpcai.submit.plan" | "-m hpcai.submit.supervise" | "-m hpcai.submit.writing") PYTHONPATH={root} exec {python} "$@" ;;
 "-m hpcai.doctor.gpus") cat {folder}/stored 2>/dev/null || exit 3 ;;
 "-m hpcai.stage") {stage} ;;
-*hpcai.submit.finished*) echo "$*" > {folder}/judged; exit {finished} ;;
 *) {probe}; echo "{library}" ;;
 esac
 """
@@ -44,7 +43,7 @@ echo >> {folder}/{name}-asked
 
 
 def script_run(
-    monkeypatch, folder, does, *, state="RUNNING", ping="exit 0", library="MPICH 5", strike=None, flags="", finished=0, probe=":",
+    monkeypatch, folder, does, *, state="RUNNING", ping="exit 0", library="MPICH 5", strike=None, flags="", probe=":",
     fails=0, requeues="", text=None, plugins="pmi2 pmix", stage="exit 1", **variables,
 ):  # fmt: skip
     """Run the batch script with programs that pretend; returns its exit code, what it said, and
@@ -59,7 +58,6 @@ def script_run(
         mpirun=launch,
         python=PYTHON.format(
             folder=bin,
-            finished=finished,
             library=library,
             probe=probe,
             stage=stage,
@@ -105,4 +103,5 @@ def script_run(
 
 OPEN_MPI = {"library": "Open MPI v5", "HPCAI_LAUNCHER": "mpirun"}
 
-CANNOT_SAY = OPEN_MPI | {"finished": 1}
+FINISHES = """echo '{"checkpoint": "", "has_finished": true}' > $HPCAI_JOB_FILE"""
+"""A line of bash that leaves the record of a finished training."""
