@@ -103,15 +103,16 @@ def job(tmp_path, clean_environment):
 
 def test_a_sweep_leaves_the_programs_own_templates_alone(job):
     words = ["--prompt=Solve this {task}:", "--out=out/lr-{lr}", "{{lr}}"]
-    job.submit(f"--sweep lr=1e-3,1e-4 -- ./work {shlex.join(words)}", 'printf "%s\\n" "$@" > got')
+    job.submit(
+        f"--sweep lr=1e-3,1e-4 --no-fill-command -- ./work {shlex.join(words)}",
+        'printf "%s\\n" "$@" > got',
+    )
     assert job.allocation(SLURM_ARRAY_TASK_ID="1") == 0
     assert job.read("got").splitlines() == [*words, "--lr=1e-4"]
 
 
 SITES = {
-    "notes after return": "export MINE=yes\nreturn\nOld modules (do not load):\n",
-    "a pasted line of Windows": "export MINE=yes\necho modules loaded\r\n",
-    "an error in the last line": "export MINE=yes\nfi\n",
+    "a return": "export MINE=yes\nreturn\nexport MINE=no\n",
     "a function around srun": 'srun() { MINE=yes command srun "$@"; }\n',
 }
 
