@@ -30,7 +30,7 @@ COMMANDS = {
 [ "$1" != requeue ] || touch requeued
 [ "$2" != job ] || printf '   StartTime=2027-01-01T00:00:00\\n   PreemptTime=%s\\n' "$(cat preempted)"
 """,
-    "mpirun": 'while [ $# -gt 0 ] && [ ! -f "$1" ]; do shift; done; echo $$ >rank; exec "$@"',
+    "mpirun": 'until command -v -- "$1" >/dev/null; do shift; done; echo $$ >rank; exec "$@"',
     "sleep": '[ "${1%.*}" -ge 1 ] || exec /bin/sleep "$1"',
     **dict.fromkeys(("sbatch", "srun", "sinfo", "sacct"), "exit 1"),
     # Slurm's part, which the program calls in each step.

@@ -208,8 +208,7 @@ def _judge_calls(bin, argv, task):
     words = trained[0][trained[0].index("hpcai.train") + 1 :]
     training = argv[argv.index("--") + 1 :]
     assert words[: len(training)] == training, (words, training)
-    assert words[-2:] == ["--resume", "auto"]
-    more = words[len(training) : -2]
+    more = words[len(training) :]
     assert bool(more) == (task is not None), more
     assert all(
         word.startswith(("--label-column=", "--run-dir=", "--checkpoint-dir=")) for word in more

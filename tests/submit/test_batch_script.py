@@ -212,8 +212,7 @@ def test_a_script_that_is_held_up_in_a_pause_keeps_its_signals(monkeypatch, tmp_
     [
         (
             {},
-            "srun --mpi=pmi2 --kill-on-bad-exit=1 --cpu-bind=cores python -m hpcai.train --lr 1 "
-            "--resume auto",
+            "srun --mpi=pmi2 --kill-on-bad-exit=1 --cpu-bind=cores python -m hpcai.train --lr 1",
         ),
         ({"library": "Open MPI v5"}, "srun --mpi=pmix --cpu-bind=cores python -m"),
         (CRAY, "srun --kill-on-bad-exit=1 --cpu-bind=cores python -m"),
@@ -303,7 +302,7 @@ GPU_JOB = {
 
 def test_a_script_that_is_submitted_by_hand_uses_its_gpus(monkeypatch, tmp_path):
     assert script_run(monkeypatch, tmp_path, "exit 0", **GPU_JOB)[0] == 0
-    assert (tmp_path / "bin" / "launched").read_text().endswith("--resume auto --device cuda\n")
+    assert (tmp_path / "bin" / "launched").read_text().endswith("hpcai.train --device cuda\n")
 
 
 def test_the_script_for_gpus_reserves_what_its_ranks_use(monkeypatch, tmp_path):

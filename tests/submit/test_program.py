@@ -215,13 +215,6 @@ def test_the_first_exit_code_counts_in_the_words_of_pals_too(monkeypatch, tmp_pa
     assert script_run(monkeypatch, tmp_path, does, text=f"exec 2>> log\n{PROGRAM}")[0] == code
 
 
-@pytest.mark.parametrize("own, added", [([], " --resume auto"), (["--resume=runs/old"], "")])
-def test_the_trainer_as_a_program_resumes_in_each_allocation(capsys, own, added):
-    code, out, _ = run(capsys, "--dry-run", "--", "-m", "hpcai.train", "--epochs", "50", *own)
-    assert code == 0
-    assert f"options=({' '.join(['-m hpcai.train --epochs 50', *own])}{added})" in out
-
-
 @pytest.mark.parametrize(
     "typed, in_job",
     [
@@ -237,7 +230,7 @@ def test_the_trainer_is_recognized_however_it_is_written(capsys, tmp_path, typed
         capsys, "--dry-run", "--gpus-per-rank", "1", "--", *typed.split(), "--epochs", "50"
     )
     assert code == 0
-    assert f"options=({in_job} --epochs 50 --resume auto --device cuda)" in out
+    assert f"options=({in_job} --epochs 50 --device cuda)" in out
     assert "runs/hpcai.train" in out
 
 

@@ -16,7 +16,6 @@ from hpcai.submit import __main__ as submit
 from hpcai.submit import checks, logs, script, slurm, sweep, walltime
 from hpcai.train.options import parser
 from tests.support.command import pretend
-from tests.support.submit.batch_script import OPEN_MPI, script_run
 from tests.support.submit.submit import pretend_slurm, run
 
 ROOT = Path(__file__).parents[2]
@@ -187,9 +186,10 @@ def measured(folder, step_ms, made=10, **options):
     (folder / "summary.json").write_text(json.dumps(summary))
 
 
-def elsewhere(folder):
-    (folder / "options.yaml").write_text("resume: old/checkpoints/step-1\n")
-    return ["--config", str(folder / "options.yaml")]
+def occupied(folder):
+    (folder / "run/checkpoints/step-000000001").mkdir(parents=True)
+    (folder / "run/checkpoints/step-000000001/manifest.json").write_text("{}")
+    return []
 
 
 def slow(folder):
@@ -235,9 +235,7 @@ BAD = {
     ),
     "time shorter than steps": (["--time", "3:00"], slow, "5 steps of 20 s (measured in"),
     "signals": ([], ["--signals", "TERM"], "add it to --signals"),
-    "afresh": ([], ["--resume", "never"], "--resume is auto"),
-    "elsewhere": ([], ["--resume=old/checkpoints/step-1"], "--resume is auto"),
-    "elsewhere by a file": ([], elsewhere, "--resume is auto"),
+    "another run": ([], occupied, "--resume auto"),
     "elastic under srun": (
         ["--launcher", "srun-pmix"],
         ["--elastic", "shrink"],
@@ -290,16 +288,6 @@ def test_the_script_knows_whether_ranks_may_fail(capsys, tmp_path, elastic):
         tmp_path / "options.yaml",
     )[1]
     assert f"\nelastic={elastic}\n" in out
-
-
-def test_a_job_resumes_regardless_of_a_config_file(monkeypatch, tmp_path):
-    (tmp_path / "options.yaml").write_text("resume: never\n")
-    flags = f"--config {tmp_path / 'options.yaml'}"
-    # flags win, wherever the file is named
-    assert parser.parse(["--resume", "auto", *flags.split()]).resume == "auto"
-    script_run(monkeypatch, tmp_path, "exit 0", flags=flags, **OPEN_MPI)
-    received = (tmp_path / "bin" / "launched").read_text().split("hpcai.", 1)[1].split()[1:]
-    assert parser.parse(received).resume == "auto"
 
 
 OWN = {

@@ -173,6 +173,7 @@ def test_a_new_rank_0_takes_the_record_over(monkeypatch, tmp_path):
 
 def test_an_own_script_does_not_requeue_what_resumes_only_if_asked(codes, warnings, monkeypatch):
     monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.delenv("HPCAI_RESUME", raising=False)
     guard = requeue.RequeueGuard("a")
     guard.resume_only_if_asked("a hook")
     assert "HPCAI_RESUME=auto" in guard.stop()
