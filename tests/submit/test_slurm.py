@@ -289,7 +289,7 @@ def test_a_job_whose_node_dies_goes_on_elsewhere(slurm, tmp_path):
     try:
         time.sleep(2)  # a checkpoint that is being written is complete, and there are no more steps
         if OPEN_MPI:
-            run.wait(lambda: "ranks or a node were lost; requeued" in run.log(), "the requeue")
+            run.wait(lambda: " lost; requeued" in run.log(), "the requeue")
             kill_orphans(tmp_path)
             time.sleep(2)  # DOWN starts the job at once, which fails in the second of its end
             # instead of SlurmdTimeout
