@@ -277,6 +277,19 @@ def test_a_requeue_finds_its_work_in_a_directory_that_is_named_by_the_time(progr
     assert start("2027-01-05/13-02-00", **slurm(1, restarts=1)) == REST
 
 
+def test_a_program_that_skips_its_finished_fold_resumes_the_next(program):
+    start = program(
+        LIGHTNING,
+        "for fold in range(int(sys.argv[1]), 2):",
+        "    samples = torch.utils.data.Subset(torch.ones(12, 1), torch.arange(6) + 6 * fold)",
+        "    (model := Model()).steps += 6 * fold",
+        "    trainer = lightning.Trainer(max_epochs=1, logger=False)",
+        "    trainer.fit(model, torch.utils.data.DataLoader(samples))",
+    )
+    start("0", stop=9, **slurm(1))
+    assert start("1", **slurm(1, restarts=1)) == [10, 11, 12]
+
+
 def test_a_requeue_appends_to_the_metrics_of_a_csv_logger(program, tmp_path):
     start = program(
         LIGHTNING,

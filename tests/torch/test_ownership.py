@@ -60,7 +60,7 @@ def leftovers(start):
 def test_a_second_lightning_job_neither_takes_nor_harms_the_first(starts):
     assert column(starts, "first") == [[0], [3], [], [0], [5]]
     assert starts[2]["tested"] == 0
-    assert "a/preempted-5.ckpt, of job 1's unfinished training" in starts[3]["said"]
+    assert "a/preempted-5.ckpt, of an unfinished training" in starts[3]["said"]
     assert leftovers(starts[3]) == leftovers(starts[1])
     assert not leftovers(starts[4])
 

@@ -33,7 +33,7 @@ ASIDE_PREFIX = "_unfinished-"
 _IDENTITY = ("job", "job_file", "restarts", "process", "lineage", "stage", "number", "limit")
 """The fields of a record that describe the present start. A resume renews only these."""
 
-_ended: dict[str, list[Any]] = {}
+_ended: dict[str, list[str | None]] = {}
 """The stages that this process has ended, by their folder. A preempted one is None."""
 
 _failed: set[Path] = set()
@@ -88,11 +88,6 @@ def is_running(path: Path) -> bool:
     return False
 
 
-def describe(record: TrainingRecord) -> str:
-    """Return the words for a training in a message."""
-    return f"job {record.job}'s unfinished training" if record.job else "an unfinished training"
-
-
 class Ownership:
     """One training's view of a folder's records, and its own record among them.
 
@@ -112,7 +107,7 @@ class Ownership:
     def __init__(self, folder: str | Path, stage: Any = None, limit: float = 0) -> None:
         self.folder = Path(os.path.abspath(folder))
         self._lock = contextlib.ExitStack()
-        self._stage = stage
+        self._stage = stage = ascii(stage)  # arrays in it could not be compared
         self._ended = _ended.setdefault(_place(self.folder), [])
         self.others = {path: self._located(one) for path, one in records_in(self.folder).items()}
         # Only their order tells apart the stages that the program describes in the same words.
@@ -156,8 +151,10 @@ class Ownership:
             is_own = continuation.is_requeue(self.start, record)
             # What an earlier command of this allocation has finished is not this command's.
             is_taken = is_running(path) or (record.is_finished and record.job == self.start.job)
-            is_free = not is_taken and origin in ("", record.origin)
-            if checkpoint and (is_own or is_free):
+            # A finished training with other settings is another experiment's result.
+            is_same = record.stage == self.start.stage or self.start.limit > record.limit
+            is_meant = origin in ("", record.origin) and (is_same or not record.is_finished)
+            if checkpoint and (is_own or (is_meant and not is_taken)):
                 paths[checkpoint] = path
                 works[checkpoint] = record._replace(is_whole=record.is_whole or has_word)
         own = continuation.continued_work(self.start, works, continuation.IN_REQUEUE, is_asked)
@@ -289,15 +286,14 @@ class Ownership:
             file = self._lock.enter_context(self.path.open("r+b"))
             fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
-    def move(self, paths: Iterable[Path], new_place: Callable[[str], Path]) -> None:
-        """Point other trainings' records at the place to which their checkpoints are set aside.
+    def move(self, paths: Iterable[Path], aside: Path) -> None:
+        """Point other trainings' records into the folder to which their checkpoints are set aside.
 
-        Their jobs then still resume. `new_place` takes a checkpoint's file name and returns
-        its new path. Raises: OSError.
+        Their jobs then still resume. Raises: OSError.
         """
         for path in paths:
             record = self.others[path]
-            checkpoint = self.relative(new_place(os.path.basename(record.checkpoint)))
+            checkpoint = self.relative(aside / os.path.basename(record.checkpoint))
             self.others[path] = record._replace(checkpoint=checkpoint)
             job_record.write(path, self.others[path])
 

@@ -217,11 +217,8 @@ class FitOwnership:
             if found or not getattr(keeper, "_enable_version_counter", True):
                 aside = files.make_numbered_folder(path.parent, ownership.ASIDE_PREFIX)
                 lightning_files.link_or_copy(str(path), str(aside / path.name))
-                owner.move([record_path], aside.joinpath)
-                backends.say(
-                    f"this fit may overwrite {path}, of {ownership.describe(record)}. That "
-                    f"checkpoint is kept as {aside / path.name}"
-                )
+                owner.move([record_path], aside)
+                backends.say(f"this fit may overwrite {path}, which is also kept in {aside}")
 
     def _keeper_of(self, path: Path) -> Any:
         """Return the ModelCheckpoint into whose directory a path leads, or None."""

@@ -110,7 +110,7 @@ def announce_fresh_start(owner: ownership.Ownership, keyword: str) -> None:
     for record in list(owner.unfinished().values())[-1:]:
         path = owner.checkpoint_of(record)
         backends.say(
-            f"this training begins at step 0, and keeps {path}, of {ownership.describe(record)}. "
+            f"this training begins at step 0, and keeps {path}, of an unfinished training. "
             f"To continue that instead, start with HPCAI_RESUME=auto, or pass {keyword}={path!r}. "
             "For a new experiment, no action is needed"
         )

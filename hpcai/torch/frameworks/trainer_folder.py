@@ -326,7 +326,7 @@ class TrainerFolder:
                 "is running. The two would delete each other's checkpoints: pass another output_dir"
             )
         aside = files.make_numbered_folder(self._path, ASIDE_PREFIX)
-        owner.move(records, aside.joinpath)  # first, or a kill could leave them another's names
+        owner.move(records, aside)  # first, or a kill could leave them another's names
         for path in paths.values():
             if self._is_named(path):  # as the first weights, which each restart loads again
                 shutil.copytree(path, aside / path.name)

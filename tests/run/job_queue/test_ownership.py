@@ -117,6 +117,14 @@ def test_each_stage_gets_only_its_own(start, first, second, stages, expected):
     assert [train("finished", stage) for stage in stages[-len(expected) :]] == expected
 
 
+@pytest.mark.parametrize("stage, expected", [("a", "finished"), ("b", 0)])
+def test_the_variable_gives_a_finished_training_only_to_the_same_settings(start, stage, expected):
+    start(**OWN_SCRIPT)
+    train("finished", "a")
+    start(**ASKED)
+    assert train("finished", stage) == expected
+
+
 def test_a_checkpoint_that_is_not_whole_is_continued_only_if_asked(start):
     start(**SUBMITTED)
     train(is_whole=False)
