@@ -246,6 +246,9 @@ def _training(args: SubmitOptions, training: list[str]) -> _Submission:
     # If _with_gpus has added --device, the checks must see the options that the job gets.
     if job.arguments != training:
         runs = sweep.runs(job.arguments, args.sweep)
+    if not args.dry_run:  # its script may be submitted later, or with HPCAI_RESUME
+        for _, options in runs:
+            checks.check_folder(options)
     ranks = args.nodes * args.ranks_per_node
     estimates = [
         checks.check(options, ranks, args.time, args.signal_seconds) for _, options in runs

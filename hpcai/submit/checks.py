@@ -103,6 +103,12 @@ def check_launcher(options: Options, launcher: str) -> None:
         )
 
 
+def check_folder(options: Options) -> None:
+    """Raise UsageError if the job would refuse the earlier run in its folder."""
+    if options.resume == IN_REQUEUE and not is_asked_by_variable():
+        TrainingSettings.of(options).origins.folder.require_no_run()
+
+
 def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
     """Check that a run could train, and describe its expected duration.
 
@@ -112,8 +118,6 @@ def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
     Raises: UsageError if the run would fail.
     """
     named = TrainingSettings.of(options).origins.folder
-    if options.resume == IN_REQUEUE and not is_asked_by_variable():
-        named.require_no_run()
     # Spare ranks only wait for a failure, so the options must fit the other ranks.
     ranks = rank_failure.training_ranks(ranks, options.spare_ranks)
     require_ranks(TrainingSettings.of(options, ranks))
