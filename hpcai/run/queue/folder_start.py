@@ -131,7 +131,9 @@ def _set_aside(folder: RunFolder) -> dict[str, TrainingRecord]:
         return {}
     paths = [path for path in folder.path.glob("*") if naming.PREVIOUS.fullmatch(path.name)]
     paths.sort(key=lambda path: int(path.name.removeprefix("previous-")))
-    return {str(path): _read(folder._replace(run_dir=path)) for path in paths}
+    runs = [folder._replace(run_dir=path) for path in paths]
+    # A start that died before its first checkpoint is set aside too, but has left no work.
+    return {str(run.run_dir): _read(run) for run in runs if run.open_store().names()}
 
 
 def _record_place(folder: RunFolder) -> str:

@@ -10,7 +10,9 @@ import hpcai
 from hpcai.common import job_record
 from hpcai.errors import CheckpointError, Preempted, UsageError
 from hpcai.run.queue import continuation, folder_start, requeue
+from hpcai.submit import checks
 from hpcai.train.__main__ import main
+from hpcai.train.planning.files import read_options
 from tests.support.run.run import saved
 
 pytestmark = pytest.mark.promise
@@ -125,6 +127,25 @@ def test_run_refuses_the_next_fold_in_its_directory(start, asks):
     run()
     with pytest.raises(UsageError, match="expected no earlier run"):
         run(rate=2)
+
+
+@pytest.mark.parametrize("asks", [False, True])
+def test_a_start_that_died_before_it_saved_is_no_work(start, asks):
+    start("7")
+    with pytest.raises(TypeError):
+        run(rate=None)
+    start("7", restarts=1)
+    preempted(run)
+    start(asks=True) if asks else start("7", restarts=2)
+    assert run() == ([4, 5, 6], 6)
+
+
+def test_submit_refuses_a_directory_with_a_run_before_it_queues(start):
+    fit()
+    with pytest.raises(UsageError, match="expected no earlier run.*--resume auto"):
+        checks.check_folder(read_options(["--run-dir=run"]))
+    for word in ("auto", "never"):
+        checks.check_folder(read_options(["--run-dir=run", f"--resume={word}"]))
 
 
 def test_the_variable_continues_a_run_within_its_process(start):
