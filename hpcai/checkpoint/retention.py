@@ -42,6 +42,9 @@ requeue would cost one of the user's milestones.
 KEEP = "keep"
 """The key in a manifest's `meta` for how many checkpoints the run keeps. A resume inherits it."""
 
+EARLIER_STEPS = "earlier_steps"
+"""The key in a manifest's `meta.state` for the steps of other checkpoints that a resume reads."""
+
 
 class _Marks(NamedTuple):
     """What a complete checkpoint's manifest says about which checkpoints stay."""
@@ -365,7 +368,10 @@ class Retention:
         counted_ones.sort(key=lambda old: old in newest or not self._complete[old].is_signaled)
         excess = 0 if new.is_timed else max(0, len(counted_ones) - (self.keep - 1))
         timed = [old for old in others if self._complete[old].is_timed and not self._is_origin(old)]
-        return naming.in_order([*counted_ones[:excess], *timed])
+        # A resume can do without these, so they yield to a new checkpoint on a full disk.
+        needed = [] if is_for_room else meta.get("state", {}).get(EARLIER_STEPS, [])
+        superseded = naming.in_order([*counted_ones[:excess], *timed])
+        return [old for old in superseded if naming.step_of(old) not in needed]
 
 
 def _log(message: str, *arguments: object) -> None:

@@ -29,9 +29,10 @@ RESERVED = ("step", "step_ms", "not_finite")
 
 CHECKPOINT = signals.CHECKPOINT
 
-STOP, TIMED, NEW_NAMES, VALUES = range(signals.COUNT, signals.COUNT + 4)
+STOP, LEFT, TIMED, NEW_NAMES, VALUES = range(signals.COUNT, signals.COUNT + 5)
 """Positions in the summed array, after the votes.
 
+LEFT: this rank's program has left the loop, as by `break`.
 TIMED: this rank's clock asks for a checkpoint, whereas CHECKPOINT is the program's request.
 NEW_NAMES: this rank has logged a name that has no position yet.
 From VALUES on, each name has the sum and the count of its values. The count is needed because

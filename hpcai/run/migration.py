@@ -7,6 +7,7 @@
     up to 0.5    It has no digests of files, and a pass over a wrapper has the rule OUTER_EPOCH.
     0.6          A pass over a wrapper has the rule SEEDED.
     up to 0.7    A record holds long labels whole.
+    up to 0.8    No checkpoint stays for the code between loops, which sees the resumed state.
     0.7 and 0.8  The rule of a pass is named after a release.
 
 Some entries cannot be made up, so their readers take them as optional: a name's `settings` and
@@ -30,7 +31,8 @@ _PASS_RULES = {"0.5": OUTER_EPOCH, "0.6": SEEDED, "0.7": PLAIN}
 
 def migrate(saved: SavedState, comm: Communicator) -> None:
     """Give `saved.about` the entries that `LoopProgram` writes. Collective."""
-    saved.about = {"loops": [], "merged_loops": [], "plans": {}, **saved.about}
+    of_gaps = {"has_overflowed": False, "rebound": []}
+    saved.about = {"loops": [], "merged_loops": [], "plans": {}, **of_gaps, **saved.about}
     about = saved.about
     rule = about.get("wrapper_rule", SEEDED if "contents" in about else OUTER_EPOCH)
     about["wrapper_rule"] = _PASS_RULES.get(rule, rule)

@@ -27,7 +27,7 @@ from hpcai.monitor import Sink
 from hpcai.run import exchange
 from hpcai.run.job import Job
 from hpcai.run.loaders.epochs import Epochs
-from hpcai.run.loops import call_site, epoch_loop
+from hpcai.run.loops import call_site, epoch_loop, gaps
 from hpcai.run.loops.loop_record import LoopRecord
 from hpcai.run.loops.program import LoopProgram
 from hpcai.run.queue.continuation import IN_REQUEUE
@@ -146,8 +146,11 @@ class Run:
 
     @property
     def step(self) -> int:
-        """The number of steps that are done, in earlier starts too."""
-        return self._job.step
+        """The number of steps that are done, in earlier starts too.
+
+        In the code between loops that a resume passes, it is the number that the code first saw.
+        """
+        return self._program.passed_step or self._job.step
 
     @property
     def epoch(self) -> int:
@@ -175,8 +178,7 @@ class Run:
 
         So it is true in code between loops that an earlier start has run already.
         """
-        # A program that asks this needs no warning that code between its loops runs again.
-        self._program.has_guard = True
+        self._program.gaps.is_guarded = True
         return self._program.loops.is_catching_up
 
     def track(self, **state: Any) -> Any:
@@ -225,8 +227,8 @@ class Run:
         """Yield the numbers of the steps that are left, from `step` up to total - 1. Collective.
 
         Between two steps the ranks agree on signals, write checkpoints in the background and report
-        the logged values. After the last step a checkpoint is complete. A step that is left by
-        `break` does not count; see `request_stop`.
+        the logged values. After the last step a checkpoint is complete. A `break` on all ranks
+        counts its step, and ends the loop for good, with a checkpoint.
 
         Args:
             total: the steps of the whole run; None: until `request_stop`.
@@ -241,7 +243,8 @@ class Run:
         # `check` yields nothing. It runs at the first `next`, and so notices if `zip(loader,
         # run.steps())` has taken a batch before its step, which a resume would skip.
         check = self._program.require_positions(self._program.tracked.loader_positions())
-        return itertools.chain(check, self._steps.until(total, total))
+        numbers = itertools.chain(check, self._steps.until(total, total))
+        return self._program.breaks.watched(numbers, sys._getframe(1))
 
     def epochs(self, epochs: int | Iterable[Any], *, name: str | None = None) -> Iterable[Any]:
         """Yield the epochs that are not finished, or such items of a list. Collective.
@@ -261,8 +264,9 @@ class Run:
             items = self.comm.on_all(lambda: epoch_loop.items_of(epochs))
             self._job.require_same_call(f"epochs({len(items)})", name=name)
             _require_name(name)
-        # The counters of plain loops around this call, to warn if a resume is in another round.
-        rounds = self._program.rounds_around(sys._getframe(1))
+            # The counters of plain loops around this call, to refuse a resume in another round.
+            rounds = self._program.rounds_around(sys._getframe(1))
+        calls = gaps.calls_of(sys._getframe(1), self._program.entered)
 
         # The loop is recorded only when the program iterates, which may be later than this call.
         def begin(caller: FrameType) -> Iterator[Any]:
@@ -270,7 +274,7 @@ class Run:
                 self._steps.require_between_steps("epochs")
             record = epoch_loop.new_record(items, name or None)
             record.outer = rounds
-            return self._program.each_epoch(record, items, caller)
+            return self._program.each_epoch(record, items, caller, calls)
 
         result = epoch_loop.EpochItems(begin, len(items), sys._getframe(1))
         # The result holds the caller's frame, which the run's end must release.
@@ -310,7 +314,8 @@ class Run:
         # This loop counts its own epochs, even within `run.epochs`.
         if epochs is not None:
             self._epochs.outer_epoch = None
-        return self._epochs.batches(self._steps, total)
+        batches = self._epochs.batches(self._steps, total)
+        return self._program.breaks.watched(batches, sys._getframe(1))
 
     def evaluate(
         self, loader: Any, function: Callable[[Any], Any], *, data: str | None = None
@@ -353,6 +358,7 @@ class Run:
                     f"{short_repr(step)}"
                 )
             total = self._begin("repeat", total, None, None)
+        self._program.breaks.forget_loop()
         self._steps.repeat(step, total, elastic)
 
     @eager.function  # torch.compile must not trace it, if a compiled step logs
@@ -407,6 +413,7 @@ class Run:
         with self._job.errors_of_all_ranks():
             if not self._is_open:
                 raise _not_open_error(call)
+            self._program.breaks.catch_up(sys._getframe())
             yield
 
     def _begin(self, call: str, total: Any, epochs: Any, name: Any, *feeding: Any) -> int | None:

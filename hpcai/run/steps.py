@@ -15,12 +15,12 @@ from functools import partial
 from time import monotonic, perf_counter
 from typing import Any
 
-from hpcai.checkpoint.retention import lacks_room
+from hpcai.checkpoint import naming, retention
 from hpcai.comm import Communicator, ending, stacks, stragglers, timeouts, votes
 from hpcai.common import torch_groups
-from hpcai.errors import UsageError
+from hpcai.errors import RankMismatch, UsageError
 from hpcai.run import recovery, step_log
-from hpcai.run.exchange import CHECKPOINT, STOP, TIMED, StepExchange, StepOutcome
+from hpcai.run.exchange import CHECKPOINT, LEFT, STOP, TIMED, StepExchange, StepOutcome
 from hpcai.run.job import Job
 from hpcai.run.progress_line import ProgressLine
 from hpcai.run.queue import signals
@@ -46,29 +46,32 @@ class Steps:
         after_step: is called before a step's checkpoint, with the number of steps that the loop has
             made in this start, and whether it ends. Only a loop's first two steps and its last are
             sure to call it.
-        at_end: is called after the body of `ending`, once all ranks are there.
 
     Attributes:
         exchange: takes the requests and the logged values of a step.
         first: the first step of this start; -1 before it.
         is_in_epoch: whether loops lie within `Run.epochs`. The checkpoint of their last step then
             waits for the end of the epoch or for the next loop, and so includes the code between.
+        is_followed: whether another loop of the epoch is expected to follow the present one, which
+            then has a checkpoint of its own end.
+        iterator: what the program takes the present loop's items from.
+        was_left: whether the program has left the latest loop, as by `break`.
+        failed_step: the last step that an exception has left, perhaps half made.
     """
 
-    def __init__(
-        self,
-        job: Job,
-        after_step: Callable[[int, bool], None] = lambda *_: None,
-        at_end: Callable[[], None] = lambda: None,
-    ):
+    def __init__(self, job: Job, after_step: Callable[[int, bool], None] = lambda *_: None):
         self.job = job
         self.exchange = StepExchange(job.votes)
         self.first = -1
         self.is_in_step = False
         self.is_in_epoch = False
+        self.is_followed = False
+        self.iterator: Iterator[Any] = iter(())
+        self.was_left = False
+        self.failed_step = -1
+        self._loop_end_step = -1  # of the checkpoint of `save_loop_end`
         self._after_step = after_step
-        self._at_end = at_end
-        self._owes_checkpoint = False
+        self.owes_checkpoint = False
         self._log = StepLog(job.events)
         self._reset_waits()
         self._has_begun = False
@@ -83,16 +86,8 @@ class Steps:
         After an error in the body it makes no collective call, since the other ranks may not have
         the error and would not join.
         """
-        try:
-            with self._open_loop:
-                yield self
-        except SystemExit as error:
-            # sys.exit(0) within a loop looks like success, but loses steps as `break` does.
-            is_unsaved = self.is_in_step or self.job.step > self.job.saved_step
-            # Another exit code shows the failure by itself. Without a saver, no step is ever saved.
-            if not error.code and is_unsaved and self.job.saver is not None:
-                self._warn_of_unsaved_steps()
-            raise
+        with self._open_loop:
+            yield self
         with self.job.errors_of_all_ranks():
             # After an elastic loop a rank may still fail here, which must not fail a finished run.
             # A loop that an error has left is not finished, so a failure then ends the job.
@@ -106,8 +101,10 @@ class Steps:
 
         These reference cycles would keep the client's model alive until a full garbage collection.
         """
-        del self._after_step, self._at_end
+        del self._after_step
         self._recovery = None
+        self.is_in_step = False
+        self.iterator = iter(())
 
     def until(self, total: int | None, expected: int | None = None) -> Iterator[int]:
         """Begin a loop as `Run.steps`. The progress line shows `expected` as its end."""
@@ -119,7 +116,8 @@ class Steps:
         self._first_of_loop = job.step
         # `_remaining` would take the last loop's outcome for a step that is still to conclude.
         self._outcome = self._recovery = None
-        job.is_concluded = False
+        job.is_concluded = self.was_left = False
+        self.failed_step = -1
         self.prepare(expected, makes_step=job.step < self._total)
         return self._open_loop.enter_context(contextlib.closing(self._remaining()))
 
@@ -149,17 +147,28 @@ class Steps:
                 self._schedule_checkpoint()
 
     def require_between_steps(self, call: str) -> None:
-        """Raise UsageError if a step is under way, or was left.
-
-        A step that was left by `break` has changed the state, but was not counted. A later
-        checkpoint would store that state under the wrong step.
-        """
+        """Raise UsageError if a step is under way, or an exception has left it half made."""
         if self.is_in_step:
             raise UsageError(
-                f"{call} expected the steps before to have ended, got a call within a step, or "
-                f"after a break from step {self.job.step:,}; run.request_stop() ends a loop early, "
+                f"{call} expected the steps before to have ended, got a call within step "
+                f"{self.job.step:,}, or after an exception has left it; `break` ends a loop early, "
                 "and run.evaluate validates within a step"
             )
+
+    def leave(self) -> None:
+        """Count the step that the program has left, and end its loop as a stop does. Collective."""
+        if self.is_in_step:
+            self.exchange.request(LEFT)
+            next(self.iterator, None)
+
+    def save_loop_end(self) -> None:
+        """Save the end of a loop within an epoch, before the code that follows it. Collective."""
+        job = self.job
+        if job.saver is not None and job.saved_step < job.step:
+            job.events.flush()
+            # With the mark, it displaces no checkpoint that the user keeps.
+            job.saver.save(job.state, job.step, "" if self.owes_checkpoint else retention.TIMED)
+            job.saved_step = self._loop_end_step = job.step
 
     def vote_after_epoch(self, counts_as_step: bool) -> bool:
         """Sum what was logged, requested and signaled since the last step. Collective.
@@ -181,11 +190,18 @@ class Steps:
             # Held, so that `add` below puts the epoch's values into this line.
             self._log.end_step(job.step, {}, holds=True)
             self._time_step()
+        # No loop has followed after all, and the epoch's checkpoint needs this step's name.
+        if job.saver is not None and self._loop_end_step == job.step:
+            job.saver.finish()
+            remove = partial(job.saver.store.remove, naming.name_of(job.step))
+            job.comm.on_root(partial(retention.try_or_warn, remove), slow=True)
+            job.saved_step = self._loop_end_step = -1
         self._log.add(means)
+        self._require_all_left()
         self._process_votes()
         # Each epoch ends with a checkpoint, so that a resume does not repeat the code after its
         # loop.
-        self._owes_checkpoint = True
+        self.owes_checkpoint = True
         return bool(job.summed_votes[STOP])
 
     def conclude_between_steps(self, last: bool) -> None:
@@ -195,10 +211,10 @@ class Steps:
         it includes the code after the loop.
         """
         self._log.release()
-        self.job.conclude_step(checkpoint=last or self._owes_checkpoint, last=last)
-        if self._owes_checkpoint:
+        self.job.conclude_step(checkpoint=last or self.owes_checkpoint, last=last)
+        if self.owes_checkpoint:
             self._schedule_checkpoint()
-        self._owes_checkpoint = False
+        self.owes_checkpoint = False
         self._start_clocks()
 
     def repeat(self, step: StepFunction, total: int | None, elastic: bool | None) -> None:
@@ -208,6 +224,7 @@ class Steps:
             is_elastic = self._is_elastic(elastic)
         numbers = self.until(total, total)
         if not is_elastic:
+            self.iterator = numbers
             for number in numbers:
                 step(number, job.comm)
             return
@@ -216,7 +233,8 @@ class Steps:
 
         def make_steps() -> None:
             # A failure ends the generator, so each attempt needs a new one in place of `numbers`.
-            for number in self._remaining():
+            self.iterator = self._remaining()
+            for number in self.iterator:
                 step_recovery.before_step(number)
                 step(number, job.comm)
                 # Failed waits' arrays had to stay alive until a step was done (see Membership).
@@ -329,11 +347,24 @@ class Steps:
         return waiting
 
     def _is_last(self) -> bool:
-        return self.job.step >= self._total or bool(self.job.summed_votes[STOP])
+        summed = self.job.summed_votes
+        return self.job.step >= self._total or bool(summed[STOP] or summed[LEFT])
+
+    def _require_all_left(self) -> None:
+        """Note whether the program has left the loop. Raises: RankMismatch if some ranks have."""
+        job = self.job
+        left = int(job.summed_votes[LEFT])
+        if 0 < left < job.comm.size:
+            raise RankMismatch(
+                f"expected all {job.comm.size} ranks to leave the loop after step {job.step:,}, or "
+                f"none, got {left}; call run.request_stop() instead of `break`, on any rank"
+            )
+        self.was_left = bool(left)
 
     def _conclude_step(self) -> float:
         """Process votes and checkpoints. Return the next step that needs this without a vote."""
         job = self.job
+        self._require_all_left()
         made = job.step - self._first_of_loop
         interval = job.settings.checkpoint_steps or math.inf
         is_last = self._is_last()
@@ -347,7 +378,9 @@ class Steps:
             # Checkpoints are named by their step, and the one after the epoch's remaining code
             # needs this step's name.
             job.is_concluded = True
-            self._owes_checkpoint = is_due
+            self.owes_checkpoint = is_due
+            if self.is_followed:
+                self.save_loop_end()
             return 0
         job.conclude_step(is_due, is_last, is_timed)
         if is_due or is_last or is_timed:
@@ -433,31 +466,25 @@ class Steps:
         # A run without a loop has opened no outputs, and has no steps to summarize.
         if not self._has_begun:
             return
-        self._at_end()
         # Values that were logged after the last step, such as a test loss, go into the summary.
         _, final_means = self.exchange.sum(comm)
         self._log.add(final_means)
         self._log.release()
         if job.saver is not None and not job.is_concluded:
-            # The loop was left early. A checkpoint under way is completed, but no new one is begun,
-            # since the state may be that of half a step.
+            # The program has caught an exception. A checkpoint under way is completed, but no new
+            # one is begun, since the state may be that of half a step.
             job.saver.close()
             job.report_checkpoint()
             if job.step > job.saved_step or self.is_in_step:
-                self._warn_of_unsaved_steps()
+                job.events.warn(
+                    f"An exception has left step {job.step:,} half made, so it was not saved. A "
+                    f"resume continues after step {job.reported_step:,}."
+                )
         # Only a start without steps: otherwise `conclude_step` has seen to the last checkpoint.
         elif job.saver is not None and self.first < 0:
             job.saver.unmark(job.step)  # the resumed checkpoint has become the final one
         waiting = self._name_straggler()
         comm.on_root(partial(self._write_summary, waiting))
-
-    def _warn_of_unsaved_steps(self) -> None:
-        """Warn after `break`, `return` or sys.exit(0), which skip the last checkpoint."""
-        self.job.events.warn(
-            f"The loop was left in step {self.job.step:,}, which has no checkpoint, so a resume "
-            f"continues after step {self.job.reported_step:,}. To stop with a checkpoint, call "
-            "run.request_stop() instead of `break` or `return`."
-        )
 
     def _write_summary(self, waiting: dict[str, Any] | None) -> None:
         """Close the metrics file, write summary.json, and emit the "end" event. On rank 0.
@@ -481,7 +508,7 @@ class Steps:
             except OSError as error:
                 # The training is done, so a full disk should not make the run fail over its
                 # summary.
-                if not lacks_room(error):
+                if not retention.lacks_room(error):
                     raise
                 job.events.warn(
                     f"{path} was not written, since the disk or its quota is full. To get it, free "

@@ -56,7 +56,7 @@ def start_on_threads(folder, ranks, every, ending, at):
                 samples=hpcai.per_rank(np.zeros(1), merge="sum"),
             )
             # A stopped loop continues only with another total.
-            for step in run.steps(TOTAL + 1 + at if ending == "stop" else TOTAL):
+            for step in run.steps(TOTAL + 1 + at if ending in ("stop", "break") else TOTAL):
                 make_step(state, step, comm)
                 by_row += rows[:, None]
                 samples += len(rows)

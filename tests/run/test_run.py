@@ -148,22 +148,6 @@ def test_a_chosen_signal_stops_the_run(tmp_path):
             signal.raise_signal(signal.SIGWINCH)  # without a handler it does not end pytest
 
 
-@pytest.mark.parametrize("last", [4, 5])
-def test_a_step_that_is_left_by_break_does_not_count(tmp_path, capsys, last):
-    def program(comm):
-        with hpcai.Run(tmp_path, comm, checkpoint_steps=4) as run:
-            counts = run.track(counts=np.zeros(20, np.int64))
-            for step in run.steps(9):
-                counts[step] += 1
-                if step == last:
-                    break
-
-    on_ranks(3, program)
-    assert lines(tmp_path / "events.jsonl")[-2]["saved"] == 4
-    assert capsys.readouterr().err.count("a resume continues after step 4. To stop with") == 1
-    assert count(tmp_path, 2, 9) == once(9)
-
-
 def test_steps_may_be_taken_in_parts(tmp_path):
     def program(comm, epochs):
         with hpcai.Run(tmp_path, comm) as run:
@@ -564,15 +548,11 @@ def test_a_late_signal_ends_the_next_run(tmp_path, when):
         list(run.steps(9))
 
 
-@pytest.mark.parametrize("code, warnings", [(None, 1), (3, 0)])
-def test_a_clean_exit_in_a_step_warns_as_a_break_does(tmp_path, capsys, code, warnings):
+@pytest.mark.parametrize("code, steps", [(None, [6]), (3, [])])
+def test_only_a_clean_exit_in_a_step_saves(tmp_path, code, steps):
     with pytest.raises(SystemExit):
         count(tmp_path, 1, 9, lambda run, step: step == 5 and sys.exit(code))
-    warning = "left in step 5, which has no checkpoint, so a resume continues after step 0"
-    assert capsys.readouterr().err.count(warning) == warnings
-    with pytest.raises(SystemExit), hpcai.Run(tmp_path, threads.alone(), quiet=True) as run:
-        sys.exit(sum(run.steps(1)))
-    assert capsys.readouterr().err == "", "an exit after the steps loses nothing"
+    assert saved(tmp_path) == steps
 
 
 @pytest.mark.slow

@@ -113,7 +113,7 @@ def _for_variables(code: CodeType, first_line: int, offset: int, line: int) -> l
     instructions = [one for one in dis.get_instructions(code) if one.opname not in skipped]
     names = []
     for head, store in itertools.pairwise(instructions):
-        if head.opname != "FOR_ITER" or _line_of(head) < first_line:
+        if head.opname != "FOR_ITER" or line_of(head) < first_line:
             continue
         body = range(head.offset, head.argval)
         # From Python 3.12 on, the body's handlers of exceptions lie behind the function's end, so
@@ -123,14 +123,14 @@ def _for_variables(code: CodeType, first_line: int, offset: int, line: int) -> l
         targets = range(body.start - 2, body.stop)
         within = [one for one in instructions if one.offset in body]
         within += [one for one in instructions if "JUMP" in one.opname and one.argval in targets]
-        last_line = max(map(_line_of, within))
-        if offset in body or (offset > body.stop and _line_of(head) < line <= last_line):
+        last_line = max(map(line_of, within))
+        if offset in body or (offset > body.stop and line_of(head) < line <= last_line):
             # From Python 3.13 on, one instruction may name two variables, as "epoch, other".
             names.append(store.argrepr.partition(",")[0] if "STORE" in store.opname else "")
     return names
 
 
-def _line_of(instruction: dis.Instruction) -> int:
+def line_of(instruction: dis.Instruction) -> int:
     """Return an instruction's line; 0 for those that the compiler has added without one."""
     return (instruction.positions and instruction.positions.lineno) or 0
 

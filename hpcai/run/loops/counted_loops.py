@@ -116,6 +116,8 @@ class CountedLoops:
         if len(iterations) < KEPT_ITERATIONS + 2:
             return []
         before, oldest, following = iterations[:3]
+        if any(record.follows_code for record in oldest):
+            return []
         values = self._values(oldest[0])[counter]
         sequence = [iteration[0].outer[counter] for iteration in iterations[1:]]
         steps = {later - earlier for earlier, later in itertools.pairwise(sequence)}

@@ -109,6 +109,9 @@ class EpochLoop:
         tracked_in_epoch, tracked_before_loop: the names that this epoch has given to `track`, so
             far and before its latest loop.
         is_left: whether the program has dropped the iterator, as `break` does.
+        calls: where the program has called `Run.epochs`.
+        last_count: the number of loops in the epoch before, if this start has made it.
+        is_followed: whether another loop is expected to follow this epoch's latest.
     """
 
     def __init__(self, record: LoopRecord, items: Sequence[Any], caller: FrameType):
@@ -125,6 +128,9 @@ class EpochLoop:
         self.names: set[str] = set(data["names"])
         self.has_loops: bool = data["has_loops"]
         self.is_left = False
+        self.calls: Any = ()
+        self.last_count = 0
+        self.is_followed = False
         self.tracked_in_epoch: set[str] = set()
         self.tracked_before_loop: set[str] = set()
         self._digest: str = data["items"]  # of the items that were begun
@@ -202,6 +208,7 @@ class EpochLoop:
         # The keys are strings, as they are after a round trip through JSON.
         self.feeds |= {str(loop.number): loop.data for loop in self.loops if loop.kind == "batches"}
         self.done += 1
+        self.last_count = len(self.loops)
         self.loops = []
         self.tracked_in_epoch = set()
 

@@ -71,8 +71,8 @@ class FileOrder:
             if loop.has_batches:
                 self._warn(NEW_FILE_WARNING.format(_file_of(skipped)))
             # `steps` counts the whole run's steps, so a file inserted here has moved all later
-            # totals. The equal number shows that the new file stands where this one stood.
-            elif skipped.number == saved.number and loop.total != saved.total:
+            # totals. The number shows that the new file stands before this one's former place.
+            elif skipped.number <= saved.number and loop.total != saved.total:
                 raise _shifted(saved, skipped)
         self._skipped.clear()
 

@@ -20,9 +20,11 @@ class LoopRecord:
         number: how many loops the program has called before, in this start.
         end: the step after which a request or the end of its data has stopped the loop. A resume
             could not tell that from the limits.
-        first_step, first_epoch: where `batches` began.
+        first_step, first_epoch: where the loop began.
         data, batch_index: the position in the data, and the batches of that epoch so far.
             For `epochs`, `data` is the state of the EpochLoop.
+        was_left: whether the program has ended the loop itself, as by `break`.
+        follows_code: whether the checkpoint of `first_step` stays, for a resume (see gaps.py).
     """
 
     has_batches: bool
@@ -38,6 +40,8 @@ class LoopRecord:
     first_epoch: int = 0
     data: dict[str, Any] | None = None
     batch_index: int | None = None
+    was_left: bool = False
+    follows_code: bool = False
 
     def __str__(self) -> str:
         return f"loop {self.number + 1:,}, {self.call}"
@@ -90,8 +94,10 @@ class LoopRecord:
         self.first_epoch = saved.first_epoch
         self.data = saved.data
         self.batch_index = saved.batch_index
+        self.follows_code = saved.follows_code
         if keeps_end or self.limits == saved.limits:
             self.end = saved.end
+            self.was_left = saved.was_left
 
     def is_behind(self, step: int) -> bool:
         """Return whether this is a loop of `steps` whose total lies before `step`.

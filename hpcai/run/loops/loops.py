@@ -162,10 +162,11 @@ class LoopHistory:
         records = self.records
         dropped = []
         # A loop without an `end` has reached its total, which a resume sees from the step alone.
-        # But a place's first record stays, for `require_same_epochs` and to make the place known,
-        # and so does a merged record, whose ranges would go with it.
+        # But a place's first record stays, for `require_same_epochs` and to make the place known.
+        # So do a merged record, whose ranges would go with it, and one that keeps a checkpoint.
         is_repeat = len(records) > 1 and records[-1].place == records[-2].place
-        if is_repeat and records[-1].end is None and records[-1] not in self.counted:
+        is_needed = is_repeat and (records[-1].follows_code or records[-1] in self.counted)
+        if is_repeat and records[-1].end is None and not is_needed:
             dropped.append(records.pop())
         if may_merge:
             dropped += self.counted.merge(records, loop)

@@ -16,21 +16,23 @@ import functools
 import json
 import os
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from types import FrameType
 from typing import Any
 
 from hpcai.checkpoint import naming
+from hpcai.checkpoint.retention import EARLIER_STEPS
 from hpcai.common.log import advisory
 from hpcai.common.text import name_list
-from hpcai.errors import RankMismatch, UsageError
+from hpcai.errors import CheckpointError, RankMismatch, UsageError
 from hpcai.reduce import holders
 from hpcai.run import migration
-from hpcai.run.exchange import STOP, StepExchange
+from hpcai.run.exchange import LEFT, STOP, StepExchange
 from hpcai.run.job import Job
 from hpcai.run.loaders.data_loaders import samples_of
 from hpcai.run.loaders.epochs import Epochs
-from hpcai.run.loops import call_site
+from hpcai.run.loops import call_site, gaps
+from hpcai.run.loops.breaks import Breaks, is_clean_exit
 from hpcai.run.loops.epoch_loop import DECIDE_LATER_ADVICE, EpochItems, EpochLoop
 from hpcai.run.loops.file_order import FileOrder
 from hpcai.run.loops.loop_record import LoopRecord
@@ -49,24 +51,7 @@ _SKIPPED_LOOP_NOTE = (
 _SAME_DECISIONS = (
     "\nIf a step decides by a number, as L-BFGS does by the loss of its closure, average it first: "
     'run.comm.allreduce(loss.item(), "mean")'
-)
-
-_RUNS_AGAIN_WARNING = (
-    "A resume skips finished training loops, but runs your code between them again. If that code "
-    "must run only once, such as saving a file or lowering the learning rate, put it under "
-    "`if not run.is_catching_up`. Otherwise no action is needed."
-)
-
-_OTHER_ROUND_WARNING = (
-    "The checkpoint was saved in another iteration of your outer `for` loop, so the resume may "
-    "skip epochs that were never trained. Remove any code of yours that skips finished iterations. "
-    "Then write the outer loop as `for item in run.epochs(all_items)`, and keep the inner "
-    "run.epochs() nested in it."
-)
-
-_COUNTS_AGAIN_WARNING = (
-    "enumerate() and zip() around run.epochs() start again after a resume, and then give wrong "
-    "indices or pairs. Use run.epoch as the index, and put zip inside: run.epochs(zip(a, b))."
+    "\nIf only some ranks leave the loop by `break`, call run.request_stop() instead"
 )
 
 MANY_RECORDS_BYTES = 1 << 20
@@ -92,8 +77,7 @@ class LoopProgram:
         entered: the stack of `with Run`.
         unread: the restored names whose values the program has not taken, each with whether its
             arrays differ from the program's own.
-        has_guard: whether the program has read `Run.is_catching_up`, and so needs no warning that
-            code between loops runs again.
+        passed_step: `Run.step` in a gap to which a resume has rewound; else None.
         outer: the open loops of `Run.epochs`, the outermost first.
         epoch_items: the results of `Run.epochs` that the program still has.
     """
@@ -105,7 +89,7 @@ class LoopProgram:
         self._latest: Any = None  # the record of the latest loop over steps or batches
         self.outer: list[EpochLoop] = []
         self.epoch_items: weakref.WeakSet[EpochItems] = weakref.WeakSet()
-        self.steps = Steps(job, self._after_step, self._at_end)
+        self.steps = Steps(job, self._after_step)
         self.loops = LoopHistory(self._warn, is_saved=job.folder is not None)
         self._file_order: FileOrder | None = None
         self.tracked = job.state = TrackedState(job.comm, self._resume, self._about, self._warn)
@@ -113,7 +97,10 @@ class LoopProgram:
         self.forgotten = forgotten.ForgottenState(self.tracked, self._warn)
         self.entered: call_site.CallStack = {}
         self.unread: dict[str, bool] = {}
-        self.has_guard = False
+        self.breaks = Breaks(self.steps)
+        self.gaps = gaps.Gaps(job, self.tracked)
+        self.passed_step: int | None = None
+        self._calls: gaps.Calls = ()  # of the latest loop
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -127,16 +114,33 @@ class LoopProgram:
             # The feed's workers end first. The wrappers' history outlives `ending`, which may still
             # write a checkpoint that holds it.
             with closing(self._epochs.replays), self.steps.ending(), closing(self._epochs):
-                try:
-                    yield
-                except BaseException as error:
-                    self._after_error(error)
-                    raise
+                clean_exit = yield from self._body()
+                self.breaks.catch_up()
+                for outer in self.outer:
+                    outer.is_left = True
+                self._close_left_loops()
                 self._end_in_order()
             # A run without a folder catches no signals, and leaves no state for a later run.
             if job.folder is not None:
                 signals.pass_on(job.votes, job.settings.signals)
                 _finished_folders.add(self._folder_key())
+        if clean_exit:
+            raise SystemExit(0)
+
+    def _body(self) -> Generator[None, None, bool]:
+        """Yield to the program. Return whether it has left a loop by `sys.exit(0)`."""
+        try:
+            yield
+        except BaseException as error:
+            # After its loops, a rank may exit while others go on, and would not join the run's end.
+            is_in_loop = (self.steps.is_in_step or self.outer) and not self.loops.is_catching_up
+            if not (is_in_loop and is_clean_exit(error)):
+                self._after_error(error)
+                raise
+            self.steps.failed_step = -1
+            self.steps.leave()
+            return True
+        return False
 
     def close(self) -> None:
         """Break the reference cycles through this object and the program's frames. Not collective.
@@ -202,14 +206,6 @@ class LoopProgram:
             # Within an epoch, the value may have been computed from the state of its middle.
             if self.outer:
                 tracked.warn_unless_reset(name, value)
-            # A program that assigns the result gets the checkpoint's value, and needs no warning.
-            if forgotten.discards_result(caller):
-                self._warn(
-                    f"After the resume, your variable `{name}` differs from the checkpoint, "
-                    "because the code between your loops computed it again. Code that uses the "
-                    "variable gets that recomputed value. To get the checkpoint's value "
-                    f"instead, write `{name} = run.track({name}={name})`."
-                )
 
     def require_read(self, names: Iterable[str]) -> None:
         """Raise UsageError if one of these names gets a value that ignores the restored one.
@@ -246,9 +242,13 @@ class LoopProgram:
         return running[-1].done if running and not self.steps.is_in_step else self._epochs.epoch
 
     def rounds_around(self, caller: FrameType) -> list[int]:
-        """Return the counters of the plain loops around a call of `Run.epochs`, for a warning."""
-        if self._job.folder and forgotten.counts_epochs(caller):
-            self._warn(_COUNTS_AGAIN_WARNING)
+        """Return the counters of the plain loops around a call of `Run.epochs`, for a resume."""
+        if self._job.folder and self._job.comm.on_root(lambda: forgotten.counts_epochs(caller)):
+            raise UsageError(
+                "expected `for item in run.epochs(...)`, got enumerate() or zip() around it, which "
+                "would start again after a resume; use run.epoch as the index, and put zip inside: "
+                "run.epochs(zip(a, b))"
+            )
         # Rank 0's answer, since the records must be equal on all ranks.
         return self._job.comm.on_root(lambda: self._counters_around(caller))
 
@@ -276,6 +276,7 @@ class LoopProgram:
         loops = self.loops
         saved, site = self._record(loop, caller, loader)
         outer = self.outer[-1] if self.outer else None
+        self._pass_gap(loop, saved, caller, gaps.calls_of(caller, self.entered))
         kept = self._note_state(loop, is_finished=loops.is_catching_up)
         self._epochs.keep_fill_rule(loader, *self.tracked.values.values())
         self._latest = loop
@@ -302,12 +303,12 @@ class LoopProgram:
         return total
 
     def each_epoch(
-        self, record: LoopRecord, items: Sequence[Any], caller: FrameType
+        self, record: LoopRecord, items: Sequence[Any], caller: FrameType, calls: gaps.Calls
     ) -> Iterator[Any]:
         """Yield the unfinished items of `Run.epochs`."""
         job = self._job
         with job.errors_of_all_ranks():
-            outer = self._begin_epochs(record, items, caller)
+            outer = self._begin_epochs(record, items, caller, calls)
         del caller  # that frame may hold this generator
         try:
             # A loop that has ended is not in `outer`, and so yields nothing.
@@ -316,14 +317,52 @@ class LoopProgram:
                 self._epochs.outer_epoch = outer.done
                 yield outer.begin_epoch()
                 with job.errors_of_all_ranks():
+                    self.breaks.catch_up()
                     self._after_epoch(outer)
-        except GeneratorExit:  # `break`, or an error of one rank: nothing may be collective here
-            # The next collective call finishes the epoch: see `_close_left_loops` and `_at_end`.
+        except GeneratorExit:  # `break`, or an error of one rank
             outer.is_left = True
             # The `break` has ended this loop. A pending request would stop the enclosing one too.
             self.steps.exchange.withdraw(STOP)
             self._note_end_of_epochs(outer)
+            if hasattr(outer, "caller"):  # else the run has ended
+                self.breaks.end_now(self._close_left_loops)
             raise
+
+    def _pass_gap(
+        self,
+        loop: LoopRecord,
+        saved: LoopRecord | None,
+        caller: FrameType,
+        calls: gaps.Calls,
+        inner: Sequence[LoopRecord] = (),
+    ) -> None:
+        """Keep the checkpoint from before a new loop's gap, or rewind to the following gap.
+
+        `inner` has the checkpoint's loops within this one.
+        """
+        outer = self.outer[-1] if self.outer else None
+        is_first_of_epoch = outer is not None and not loop.number
+        before = outer.calls if outer and is_first_of_epoch else self._calls
+        self._calls = calls
+        is_new = saved is None and not self.loops.is_catching_up
+        # Before an epoch's `steps`, the program may need the present state to find its batches.
+        if is_new and before and (loop.has_batches or not is_first_of_epoch):
+            self.gaps.keep_for(loop, gaps.code_between(before, calls), caller, self._records())
+            self.steps.owes_checkpoint |= loop.follows_code
+        ahead = inner or (outer.ahead if outer else self.loops.ahead)
+        following = ahead[0] if ahead and self.loops.is_catching_up else None
+        self.gaps.rewind(following, calls)
+        # A program that skips its finished batches by `islice` counts them by `run.step`.
+        is_shown = following and following.number and "islice" not in caller.f_code.co_names
+        self.passed_step = self.gaps.rewound_step if is_shown else None
+        self.gaps.note_values()
+        if outer is not None:
+            is_called_later = not outer.last_count and gaps.calls_later_loop(calls, outer.calls)
+            outer.is_followed = is_called_later or loop.number + 1 < outer.last_count
+
+    def _records(self) -> list[LoopRecord]:
+        """Return the records that a checkpoint holds, also those of the open epochs."""
+        return [*self.loops.records, *(loop for outer in self.outer for loop in outer.loops)]
 
     def _mark(self, place: str) -> None:
         """Note the global generators at a place; a resume first puts back those saved for it.
@@ -366,6 +405,7 @@ class LoopProgram:
         job = self._job
         loops = self.loops
         self._close_left_loops()
+        self.steps.require_between_steps(loop.kind)
         self._epochs.replays.watch_saved()
         loop.first_step = job.step
         # Within an epoch the order identifies a loop, so no frame is inspected.
@@ -405,11 +445,6 @@ class LoopProgram:
         # Files are read only if a checkpoint will store their digests, or has some to compare.
         if loop.paths and (job.folder or loops.ahead):
             loops.contents |= contents_of(loop.paths, job.comm)
-        # The first start warns already, since after a resume the code has run twice. Code lies
-        # between loops only from the second loop on, and surely so if a statement is called again.
-        may_save = loops.calls and not loop.name and forgotten.saves_files(caller)
-        if (may_save or loop.place in loops.called) and job.folder and not self.has_guard:
-            self._warn(_RUNS_AGAIN_WARNING)
         # `begin` removes the records that it passes, and FileOrder needs to know which those were.
         ahead = loops.ahead.copy()
         saved = loops.begin(loop, site.place)
@@ -418,19 +453,24 @@ class LoopProgram:
         return saved, site
 
     def _begin_epochs(
-        self, record: LoopRecord, items: Sequence[Any], caller: FrameType
+        self, record: LoopRecord, items: Sequence[Any], caller: FrameType, calls: gaps.Calls
     ) -> EpochLoop:
         """Record a call of `Run.epochs`, and open it unless it has ended."""
         job = self._job
         loops = self.loops
         saved, site = self._record(record, caller)
         # A name identifies the loop in any iteration; the order of unnamed loops may have shifted.
-        if saved is not None and saved.outer != record.outer and not record.name:
-            self._warn(_OTHER_ROUND_WARNING)
+        rounds = zip(saved.outer, record.outer, strict=False) if saved and not record.name else ()
+        if any(then != now for then, now in rounds):
+            raise CheckpointError(
+                "expected the iteration of the outer `for` in which the checkpoint called "
+                "run.epochs(), got another, whose epochs would be skipped; remove the code that "
+                "skips finished iterations, or give each call a name="
+            )
         outer = EpochLoop(record, items, caller)
         # Ranks may have items of their own, and the checkpoint has only rank 0's digest.
         job.comm.on_root(outer.require_same_items)
-        self._note_state(record, is_finished=loops.is_catching_up)
+        is_finished = loops.is_catching_up
         # The program now asks for no more epochs than are done, so there is no next item.
         if outer.done >= len(items) and record.end is None:
             record.end = job.step
@@ -441,6 +481,9 @@ class LoopProgram:
         else:
             # This start may never run the epochs that have tracked these names.
             self.tracked.optional |= outer.names
+        self._pass_gap(record, saved, caller, calls, outer.ahead if is_open else ())
+        outer.calls = calls
+        self._note_state(record, is_finished)
         if not loops.is_catching_up:
             # `has_data`: the loop itself skips the finished epochs.
             self._arrive(record, site, caller, has_data=True)
@@ -464,10 +507,7 @@ class LoopProgram:
         # for one.
         waits_for_loop = bool(outer.names and outer.loops)
         has_ended = self._end_epoch(is_left=False)
-        if not self.outer:
-            self.steps.conclude_between_steps(last=True)
-        # A nested loop that has ended leaves its checkpoint to the enclosing epoch.
-        elif not (has_ended or waits_for_loop):
+        if not (has_ended or waits_for_loop):
             self.steps.conclude_between_steps(last=False)
         # No step is under way. If a `break` follows, the ranks must wait at the run's end without a
         # timeout, as after any finished loop.
@@ -487,12 +527,16 @@ class LoopProgram:
                 "run.track() before run.epochs(), or at the start of every epoch."
             )
         outer.end_epoch()
+        if is_left:
+            self.steps.exchange.request(LEFT)
         self.tracked.implicit.forget_marks(f"{outer.record.place}/")
         # Checkpoints are named by their step, so an epoch without loops must count as one.
         is_stopped = self.steps.vote_after_epoch(counts_as_step=not outer.has_loops)
         if is_left and is_stopped:  # the request came after the `break`
             # The stop is meant for the enclosing loop, but the vote above has used it up.
             self.steps.exchange.request(STOP)
+        if not outer.has_loops:
+            self.gaps.note_rebound()
         # As for ordinary steps, the first two show whether gradients accumulate.
         if not outer.has_loops and self._job.step - self.steps.first <= 2:
             self.tracked.implicit.after_early_step()
@@ -513,30 +557,25 @@ class LoopProgram:
         if not self.outer:
             self.steps.is_in_epoch = False
             self._epochs.leave_outer_loop()
+            self.steps.conclude_between_steps(last=True)
+        # A nested loop leaves its checkpoint to the enclosing epoch, unless another loop follows.
+        elif self.outer[-1].is_followed:
+            self.steps.save_loop_end()
+        self._job.is_concluded = True
         return True
 
     def _close_left_loops(self) -> None:
-        """End the `Run.epochs` that were left by `break`, where nothing could be collective."""
-        while any(outer.is_left for outer in self.outer):
+        """End the `Run.epochs` that were left by `break`, with a checkpoint."""
+        # A resume that has not arrived has nothing new to save.
+        while any(outer.is_left for outer in self.outer) and not self.loops.is_catching_up:
+            self.breaks.catch_up()
+            # An epoch without loops is a step, which an exception leaves half made.
+            if self.steps.failed_step == self._job.step and not self.outer[-1].has_loops:
+                self.steps.is_in_step = True
+                self._job.is_concluded = False
+            if self.steps.is_in_step:
+                return
             self._end_epoch(is_left=True)
-
-    def _at_end(self) -> None:
-        """Write the last checkpoint of a `Run.epochs` that was left by `break`."""
-        # Half a step must not be saved, and a resume that has not arrived has nothing new to save.
-        if not self.outer or self.steps.is_in_step or self.loops.is_catching_up:
-            return
-        while self.outer:
-            self._end_epoch(is_left=True)
-        try:
-            self.steps.conclude_between_steps(last=True)
-        except UsageError as error:  # the code after the loop has changed the tracked state
-            self._job.is_concluded = False
-            self._warn(
-                "The final checkpoint was not written, so a resume repeats the last steps. Your "
-                "code left run.epochs() with `break`, and then changed the tracked state "
-                f"({error}). Call run.request_stop() instead of `break`, which saves before that "
-                "code runs."
-            )
 
     def _arrive(
         self, loop: LoopRecord, site: call_site.LoopSite, caller: FrameType, has_data: bool
@@ -607,6 +646,8 @@ class LoopProgram:
         migration.migrate(saved, job.comm)
         about = saved.about
         self._epochs.resume(about["plans"], about.get("fills"))
+        self.gaps.has_overflowed = about["has_overflowed"]
+        self.gaps.rebound = set(about["rebound"])
         self._epochs.replays.stored_rule = about["wrapper_rule"]
         read_member = functools.partial(self.tracked.implicit.saved_member, saved)
         self._epochs.resume_rank(read_member, saved.ranks == job.comm.size)
@@ -633,6 +674,9 @@ class LoopProgram:
         self._warn_of_size(of_loops)
         return fills | {
             **of_loops,
+            EARLIER_STEPS: gaps.steps_to_keep(self._records()),
+            "has_overflowed": self.gaps.has_overflowed,
+            "rebound": sorted(self.gaps.rebound),
             "origin": self._job.origin,
             "plans": dict(self._epochs.plans),
             "wrapper_rule": self._epochs.replays.rule,
@@ -652,8 +696,12 @@ class LoopProgram:
         # A stop or the end of the data has ended the loop, which a resume cannot see by the total.
         if is_last and not loop.has_ended(job.step):
             loop.end = job.step
-        if job.folder:
+        loop.was_left = self.steps.was_left
+        self.gaps.note_rebound()
+        # After a `break`, the code that follows the loop may have run, and reused a variable.
+        if job.folder and (made == 1 or not loop.was_left):
             self.forgotten.check()
+        self.steps.is_followed = bool(self.outer) and self.outer[-1].is_followed
         if is_last and self.outer:
             # The checkpoint comes after the rest of the epoch, when another loop may have the feed.
             self._epochs.record_position(loop)
@@ -671,6 +719,9 @@ class LoopProgram:
         """Add advice to an error of the program. Not collective."""
         # After a step of this start, the loop's variables are set, and an error has other causes.
         has_skipped = self._job.has_resumed and self.loops.calls and self.steps.first < 0
+        if isinstance(error, RankMismatch):
+            # Ranks that have left the loop raise it only at their next call, so it must end them.
+            error.everywhere = False
         if isinstance(error, RankMismatch) and self.steps.is_in_step:
             # Ranks that branch on their own loss make different collective calls.
             error.args = (f"{error}{_SAME_DECISIONS}", *error.args[1:])
@@ -691,10 +742,17 @@ class LoopProgram:
         if self.loops.is_catching_up:
             with job.errors_of_all_ranks():
                 self.loops.require_reached()
+                if self.outer and job.folder:
+                    raise CheckpointError(
+                        f"expected the program to reach the loop of step {job.step:,}, got its "
+                        f"end; {DECIDE_LATER_ADVICE}"
+                    )
+                self.gaps.rewind(None)
+                self.passed_step = None
             self._warn(
                 "No step was made: the resumed program ended before the loop that saved the "
                 f"checkpoint at step {job.step:,}. The program must reach that loop again: "
-                f"{DECIDE_LATER_ADVICE if self.outer else CHANGED_LOOPS_ADVICE}."
+                f"{CHANGED_LOOPS_ADVICE}."
             )
             return
         loop = self.loops.records[-1]
@@ -715,8 +773,9 @@ class LoopProgram:
             )
         # A stop followed by an orderly end is taken for a time budget, which the next start
         # continues. The manifest itself must say so: a URL has no summary that could. A stop of
-        # `batches` or `epochs` is taken for early stopping, and stays.
-        if is_stopped and not loop.has_batches and job.saver and job.comm.rank == 0:
+        # `batches` or `epochs`, and a `break`, are taken for early stopping, and stay.
+        is_budget = is_stopped and not (loop.has_batches or loop.was_left)
+        if is_budget and job.saver and job.comm.rank == 0:
             with contextlib.suppress(FileNotFoundError):  # a branch that has made no step
                 job.saver.retention.amend(naming.name_of(job.step), _reopen_last_loop)
 

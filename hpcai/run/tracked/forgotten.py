@@ -176,15 +176,6 @@ def has_loader(kept: Iterable[Any]) -> bool:
 
 
 @advisory(bool)
-def saves_files(caller: FrameType) -> bool:
-    """Return whether a function looks as if it saved something.
-
-    A resume runs the code between loops again, which could overwrite an earlier phase's file.
-    """
-    return any(name.startswith(("save", "dump")) for name in caller.f_code.co_names)
-
-
-@advisory(bool)
 def zips(caller: FrameType) -> bool:
     """Return whether a loop looks as if it took its batches from an iterator.
 

@@ -59,8 +59,10 @@ class Restoration(NamedTuple):
 class Resumption:
     """The resume from one checkpoint. All methods are collective, and raise on all ranks."""
 
-    def __init__(self, saved: SavedState, ranks: StateRanks, gpus: RankGpus):
+    def __init__(self, saved: SavedState, ranks: StateRanks, gpus: RankGpus, fits: bool = False):
+        """`fits`: the program's state is known to be of the checkpoint's run, at another step."""
         self.saved = saved
+        self._fits = fits
         self._ranks = ranks
         self._gpus = gpus
         self._check = RestoreCheck(saved.path)
@@ -108,7 +110,7 @@ class Resumption:
             self._require_fitting(name, current, fitted)
         # The first start's settings in the index are rank 0's, and speak for all ranks only if the
         # state is replicated.
-        if declaration.spread == "replicated" and self._ranks.rank == 0:
+        if declaration.spread == "replicated" and self._ranks.rank == 0 and not self._fits:
             self._warn_of_new_settings(name, current, fitted.tree)
         # A program that makes a new pytree in each step may still use its first one, say as a
         # reference model, so that first pytree must not be overwritten.
@@ -207,7 +209,8 @@ class Resumption:
                 current_structure, saved_structure, saved.initial_digests, self.saved.path
             )
 
-        self._ranks.on_all(check)
+        if not self._fits:
+            self._ranks.on_all(check)
 
     def _placed(self, name: str, current: StateNode, saved: SavedTree) -> SavedTree:
         """Return a saved tree whose DTensors are read, and distributed as the program's are."""

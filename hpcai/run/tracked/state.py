@@ -283,6 +283,35 @@ class TrackedState:
             self.implicit.pass_loop(self._resumption.saved)
         return [node.source for tree in trees.values() for _, node in nodes(tree, "")]
 
+    def rewind(self, reader: CheckpointReader | None, is_branch: bool) -> None:
+        """Load an earlier checkpoint into the tracked objects, or else the resumed. Collective."""
+        assert self._resumption is not None
+        resumed = self._resumption.saved
+        saved = resumed if reader is None else SavedState(reader, self.ranks)
+        other = Resumption(saved, self.ranks, self.gpus, fits=True)
+        self.note_restored()
+        trees = self.ranks.on_all(lambda: {name: self._tree(name) for name in sorted(self.values)})
+        other.note_dtensors(trees)
+        for name, tree in trees.items():
+            stays = name not in saved.index or other.is_of_later_object(name, tree)
+            if name in self._restored:
+                # The program may hold a value that its steps replace, as one that never changes.
+                is_held = self._resumption.was_rebound(name) and tree.kind != kinds.OBJECT
+                stays |= is_held or self._has_new_setting(name, is_branch)
+            if not votes.any_true(self.ranks.comm, stays):
+                restoration = other.prepare(name, self._declarations[name], self.values[name], tree)
+                self.ranks.comm.on_all(partial(_apply, name, restoration))
+
+    def _has_new_setting(self, name: str, is_branch: bool) -> bool:
+        """Return whether a name's change before its first loop is meant, as a new rate is.
+
+        A run's checkpoint already includes what the program does to its weights there.
+        """
+        tree, (restored, at_first_loop), _ = self._restored[name]
+        has_state = array_leaves(tree, name) or merging.is_random(tree)
+        has_settings = is_branch or kinds.is_optimizer(self.values[name]) or not has_state
+        return has_settings and at_first_loop != restored
+
     def seal(
         self, variables: Mapping[str, Any] = {}, is_branch: bool = False, is_in_epoch: bool = False
     ) -> None:
@@ -310,7 +339,7 @@ class TrackedState:
                     self._initial[name].objects,
                     resumption.saved.path,
                 )
-            self._undo_repeated_changes(variables, is_in_epoch)
+            self._undo_repeated_changes(variables, is_in_epoch, is_branch)
             self.implicit.restore(resumption.saved, self.ranks, is_branch)
             self.gpus.end_resume()
             # A name stays rebound in later checkpoints, even if this start never rebinds it.
@@ -380,16 +409,18 @@ class TrackedState:
             if hasattr(loader, "remaining") and not loader.remaining():
                 loader.set_epoch(loader.epoch + 1)
 
-    def _undo_repeated_changes(self, variables: Mapping[str, Any], is_in_epoch: bool) -> None:
+    def _undo_repeated_changes(
+        self, variables: Mapping[str, Any], is_in_epoch: bool, is_branch: bool
+    ) -> None:
         """Restore the names again that the code between finished loops has changed. Collective.
 
-        The checkpoint already includes those changes, so they would apply twice. A change before a
-        name's first loop stays, since the user may mean it, as with a new learning rate.
+        The checkpoint includes those changes, so they would apply twice. A new setting stays.
         """
         comm = self.ranks.comm
         for name, present in self._digests_of(self._restored).items():
             tree, (restored, at_first_loop), _ = self._restored[name]
             value = self.values[name]
+            is_meant = present == restored or self._has_new_setting(name, is_branch)
             # The ranks vote, because restoring is collective and per-rank state may change on only
             # some of them.
             if not votes.any_true(comm, present != restored):
@@ -402,7 +433,7 @@ class TrackedState:
                     "same, as for an epoch's shuffle, draw them from a new generator: "
                     "np.random.default_rng(epoch)."
                 )
-            elif votes.any_true(comm, present != at_first_loop):
+            elif votes.any_true(comm, present != at_first_loop or not is_meant):
                 # Within an epoch, the repeated code has computed with values from the epoch's
                 # middle, where its first run had those of the epoch's start.
                 if is_in_epoch:
@@ -412,7 +443,7 @@ class TrackedState:
                 if self._digests_of([name])[name] != restored:
                     self._warn(_CHANGED_TWICE_WARNING.format(name))
                 # The restore has also undone a change before the first loop, which may be meant.
-                elif at_first_loop != restored:
+                elif self._has_new_setting(name, is_branch):
                     self._warn(
                         f"{name} now has the checkpoint's value: the resume has undone the changes "
                         "that your code makes to it outside of the training loops. If that code "

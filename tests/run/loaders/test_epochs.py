@@ -3,7 +3,6 @@
 import itertools
 import random
 import re
-import sys
 from pathlib import Path
 
 import numpy as np
@@ -275,9 +274,10 @@ def same_iterator(run, make):
         list(run.batches(stream, steps=2))
 
 
-def leaves_a_step(run, make):
+def nests_two_loops(run, make):
     for _ in run.epochs(2):
-        next(run.batches([1, 2]))
+        for _ in run.batches([1, 2]):
+            run.batches([3])
 
 
 @pytest.mark.parametrize(
@@ -285,7 +285,7 @@ def leaves_a_step(run, make):
     [
         (same_total, "steps of the whole run"),
         (same_iterator, "starts again in each"),
-        (leaves_a_step, "after a break from step 0"),
+        (nests_two_loops, "a call within step 0"),
     ],
 )
 def test_loops_that_a_resume_would_get_wrong_are_refused(body, words):
@@ -299,24 +299,9 @@ def tracks_too_late(run, make):
         run.track(best=[0])
 
 
-def exits_within(run, make):
-    for _ in run.epochs(2):
-        list(run.batches([1]))
-        try:
-            sys.exit()
-        finally:
-            make(0)
-
-
 def test_state_that_is_tracked_after_an_epochs_loop_is_named_at_once(tmp_path, capsys):
     start(tmp_path, tracks_too_late)
     assert "did not track best before its inner loop" in capsys.readouterr().err
-
-
-def test_an_exit_before_an_epochs_checkpoint_is_named(tmp_path, capsys):
-    with pytest.raises(SystemExit):
-        start(tmp_path, exits_within)
-    assert "has no checkpoint" in capsys.readouterr().err
 
 
 def test_runs_of_folds_that_share_a_folder_get_a_warning(tmp_path, capsys):
@@ -387,14 +372,11 @@ def breaks_before_the_loop(run, make):
 @pytest.mark.parametrize(
     "body, words",
     [
-        (decays_before_the_loop, "inner loop changes rate"),
         (splits_a_key, "inner loop changes key"),
         (resets_by_assignment, "write `total = run.track(total=total)`"),
         (counts_from_now, "not from run.step"),
-        (enumerates, "Use run.epoch as the index"),
         (shuffles_in_place, "may repeat and skip samples"),
         (forgets_its_best, "No checkpoint holds best"),
-        (breaks_before_the_loop, "decide on a break after the loop"),
     ],
 )
 def test_code_before_the_loop_that_a_resume_cannot_repeat_is_named(tmp_path, capsys, body, words):
@@ -403,10 +385,21 @@ def test_code_before_the_loop_that_a_resume_cannot_repeat_is_named(tmp_path, cap
     assert words in capsys.readouterr().err
 
 
+def test_a_change_before_an_epochs_loop_is_made_once(tmp_path):
+    made = [start(tmp_path, decays_before_the_loop, leave_at=step) for step in range(4)]
+    assert made[-1] == [4, 4, 2, 2]
+
+
+def test_epochs_that_a_resume_would_count_or_leave_wrongly_are_refused(tmp_path):
+    with pytest.raises(UsageError, match="use run.epoch as the index"):
+        start(tmp_path / "counted", enumerates)
+    start(tmp_path, breaks_before_the_loop, leave_at=2)
+    with pytest.raises(CheckpointError, match="decide on a break after the loop"):
+        start(tmp_path, breaks_before_the_loop)
+
+
 @pytest.mark.parametrize("skips", [False, True])
-def test_a_plain_loop_around_epochs_gets_a_warning_only_if_it_skips(
-    tmp_path, monkeypatch, capsys, skips
-):
+def test_a_plain_loop_around_epochs_is_refused_only_if_it_skips(tmp_path, monkeypatch, skips):
     def body(run, make):
         for fold in range(run.step // 2 * skips, 3):
             for epoch in run.epochs(2):
@@ -414,8 +407,11 @@ def test_a_plain_loop_around_epochs_gets_a_warning_only_if_it_skips(
 
     monkeypatch.setattr(call_site, "of_loop", OF_LOOP)
     start(tmp_path, body, leave_at=2)
-    start(tmp_path, body)
-    assert ("in another iteration" in capsys.readouterr().err) == skips
+    if skips:
+        with pytest.raises(CheckpointError, match="whose epochs would be skipped"):
+            start(tmp_path, body)
+    else:
+        assert start(tmp_path, body) == start(None, body)
 
 
 @pytest.mark.parametrize("item", [lambda name: (f"/{name}/x", 1), lambda name: {"f": f"/{name}/x"}])

@@ -128,7 +128,7 @@ def test_a_program_that_leaves_out_finished_files_makes_its_next_pass(train, lea
 
 
 @pytest.mark.parametrize("leave_at", [4, 5])
-@pytest.mark.parametrize("loop, named", [(steps, r"e\.npy.*c\.npy"), (epochs, r"1, \S*b\.npy")])
+@pytest.mark.parametrize("loop, named", [(steps, r"got \S*b\.npy"), (epochs, r"1, \S*b\.npy")])
 def test_loops_that_count_refuse_an_inserted_file(train, loop, named, leave_at):
     train("aceg", leave_at, loop)
     with pytest.raises(CheckpointError, match=named):

@@ -277,13 +277,6 @@ def test_loops_get_their_names_in_the_middle_of_a_run(tmp_path):
     assert start(tmp_path, loops_of(("a", 1), ("b", 1))) == [None, None, None, "b"]
 
 
-def test_the_first_start_warns_of_unguarded_code_between_epochs(tmp_path, capsys):
-    start(tmp_path / "guarded", stops_early_between_loops)
-    assert not capsys.readouterr().err
-    start(tmp_path, shares_an_iterator)
-    assert capsys.readouterr().err.count("under `if not run.is_catching_up`") == 1
-
-
 def test_a_shuffle_that_the_program_replays_gets_a_warning(tmp_path, capsys):
     def body(run, make):
         order = (number for _ in "a" for number in np.random.permutation(9))
@@ -355,7 +348,6 @@ def test_changes_that_a_resume_cannot_undo_are_named(tmp_path, capsys):
     start(tmp_path, body)
     warnings = capsys.readouterr().err
     assert "rate changed between loops" in warnings
-    assert "total changed between run.track and its first loop" in warnings
     assert seen == [False, True, False]
 
 
@@ -575,21 +567,15 @@ def test_an_endless_loop_of_epochs_that_never_reaches_the_checkpoint_is_refused(
         start(tmp_path, loops_of(*[("a", 1)] * 9))
 
 
-def test_code_between_loops_that_a_resume_cannot_repeat_is_named(tmp_path, capsys):
+def test_a_generator_that_the_code_between_loops_draws_from_is_rewound(tmp_path):
     def body(run, make):
-        rng, sums = run.track(rng=np.random.default_rng(0), sums=np.zeros(1))
-        for total in (2, 4):
-            for step in run.steps(total):
-                sums += 1
-                make(step)
-            sums = rng.random(1)
-            run.track(sums=sums)
+        rng = run.track(rng=np.random.default_rng(0))
+        for total in (2, 4, 6):
+            drawn = rng.random() if total > 2 else 0
+            for _ in run.steps(total):
+                make(drawn + rng.random())
 
-    start(tmp_path, body, leave_at=2)
-    start(tmp_path, body)
-    warnings = capsys.readouterr().err
-    assert "write `sums = run.track(sums=sums)`" in warnings
-    assert "rng is used outside of the steps" in warnings
+    assert [start(tmp_path, body, leave_at=step) for step in range(6)][-1] == start(None, body)
 
 
 def test_a_loader_that_the_ranks_share_is_refused_as_their_own(tmp_path):
