@@ -20,9 +20,15 @@ PACKAGE = Path(hpcai.__file__).parent
 
 
 LAZY_UPWARD_IMPORTS = [
+    "hpcai.torch.resume_check.starts>hpcai.submit.decision",
+    "hpcai.torch.resume_check.starts>hpcai.submit.search",
     "hpcai.train.builders.user_objects>hpcai.torch.fit.modules",
 ]
-"""The exceptions to the tiers: train loads the bridge when a user's model is one of PyTorch."""
+"""The exceptions to the tiers.
+
+The resume check asks the queue for its decision and its newest checkpoint. train loads the bridge
+when a user's model is one of PyTorch.
+"""
 
 LIBRARIES = {
     "mpi4py": {"comm/transport/mpi/library.py"},

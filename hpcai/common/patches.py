@@ -274,14 +274,24 @@ PATCHES = {
             "torch._C:ScriptModule.save",
             "safetensors.torch:serialize_file",
             "tokenizers:Tokenizer.save",
+            "h5py._hl.files:make_fid",
         ),
         when="`hpcai torch --check-resume`",
-        reason="`torch.save`, `torch.jit.save`, safetensors and tokenizers open their files in "
-        "native code, which Python's audit hook does not report",
+        reason="`torch.save`, `torch.jit.save`, safetensors, tokenizers and h5py open their "
+        "files in native code, which Python's audit hook does not report",
         noticed="What you ask for: the check ends before it overwrites a file that is not its own",
         written_for=TORCH,
         without="--check-resume could overwrite a real run's checkpoint",
         refuses=True,
+    ),
+    "signals of the resume check": Patch(
+        targets=("os:kill", "os:killpg", "signal:raise_signal"),
+        when="`hpcai torch --check-resume`",
+        reason="A program may end by sending itself a fatal signal, and Python's audit hook does "
+        "not report all ways to do so",
+        noticed="What you ask for: the check ends with a verdict, and deletes its files",
+        written_for=PYTHON,
+        without="--check-resume could end without a verdict",
     ),
     'backend "mpi"': Patch(
         targets=(f"{C10D}:_MPI_AVAILABLE", "torch.distributed:Backend.default_device_backend_map"),

@@ -16,14 +16,21 @@ MAX_THREADS = 4096
 TORCHRUN_OPTIONS = ("--nproc", "--nnodes", "--standalone", "--rdzv", "--master", "--node-rank")
 
 MAX_CHECKED_STEPS = 50_000
-"""For --check-at and --check-steps. Rank 0 holds 1 KB for each step."""
+"""For --check-at and --check-steps. Each rank holds 1 KB for each step."""
 
 PLACEHOLDER = "{checkpoint}"
 """In --restart-args it stands for the newest checkpoint."""
 
 SAVE_SIGNALS = ("USR1", "USR2", "TERM", "INT", "HUP", "QUIT", "ALRM", "URG", "XCPU")
 
-CHECK_OPTIONS = ("check_at", "check_steps", "save_signal", "restart_args", "checkpoints")
+CHECK_OPTIONS = (
+    "check_at",
+    "check_steps",
+    "save_signal",
+    "restart_args",
+    "checkpoints",
+    "done_when",
+)
 """The options that belong to --check-resume. `hpcai submit` has them too, and passes them on."""
 
 _CHECK_FLAGS = ("--check-at", "--check-steps")
@@ -116,7 +123,7 @@ class TorchOptions:
     )
     check_steps: int | None = option(
         None,
-        "how many steps after the preemption the check compares (default: 10)",
+        "how many steps the check compares after each of its two resumes (default: 10)",
         integer(1, MAX_CHECKED_STEPS),
         metavar="N",
     )
@@ -135,6 +142,9 @@ class TorchOptions:
         "",
         "for the check: {checkpoint} in --restart-args is the newest match, as of 'out/*.pt'",
         metavar="PATTERN",
+    )
+    done_when: str = option(
+        "", "for the check: the file by which the program says that it has finished", metavar="FILE"
     )
     words: Sequence[str] = positional(argparse.SUPPRESS, nargs=argparse.REMAINDER)
 

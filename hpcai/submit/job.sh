@@ -333,12 +333,16 @@ run_with_checkpoints() { run checkpoints "$@"; }
 run_resume_check() { # -m hpcai.torch OPTIONS: start it again, in this allocation, while it exits with 85
     local start
     prepare program "$@"
-    for start in 1 2 3; do
+    for start in 1 2 3 4; do
         run_ranks "${rank_python[@]}" "$@"
         if [[ $code != 85 || -n $signals ]]; then break; fi
     done
     shielded rm -f -- "$HPCAI_JOB_FILE"{,.ready,.deadline}
     say "the check has ended in start $start, with exit code $code"
+    if [[ $code != [02-6] ]]; then
+        say "--check-resume: no verdict: a signal or a crash has ended the check. See above, or raise --check-time"
+        exit 2
+    fi
     exit "$code"
 }
 

@@ -3,7 +3,7 @@
 mpirun -n 4 hpcai torch train.py --epochs 3
 mpirun -n 4 hpcai torch --compress int8 -m package.train
 mpirun -n 4 hpcai torch nequip-train -cn config.yaml   # an installed command
-mpirun -n 4 hpcai torch --check-resume train.py   # twice: does it resume exactly?
+mpirun -n 4 hpcai torch --check-resume train.py   # repeat while it exits with 85
 mpirun -n 4 hpcai torch --compare gloo      # is it faster on these nodes?
 """
 

@@ -108,7 +108,7 @@ LONG_SCENARIOS = {
 
 ELSEWHERE = {
     *("world of one", "hosts of DeePMD-kit", "late CUDA variables", "indices of DataLoaders"),
-    *("gradients of FSDP2", "files of the resume check"),
+    *("gradients of FSDP2", "files of the resume check", "signals of the resume check"),
 }
 """The rows that no scenario applies. The tests of their features have jobs that do."""
 

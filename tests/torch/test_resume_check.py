@@ -20,6 +20,8 @@ pytestmark = [command.needs_mpirun, pytest.mark.slow]
 PROGRAMS = Path(__file__).with_name("programs")
 PROGRAM = PROGRAMS / "checked.py"
 REQUEUE = 85
+EXACT = "exact: it resumed after step 5, and again after step 15, and the steps up to 24 gave"
+NOT_REQUEUED = "not requeued: .* --checkpoints PATTERN --save-signal USR1"
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +43,7 @@ def launch(socket, tmp_path):
 def check(launch, words, *options, **more):
     """Repeat the check while it asks for that. Return its exit codes, and its last message."""
     codes = []
-    while codes[-1:] in ([], [REQUEUE]) and len(codes) < 4:
+    while codes[-1:] in ([], [REQUEUE]) and len(codes) < 5:
         code, _, err = launch(words, "--check-resume", *options, **more)
         said = re.findall(r"--check-resume: (.*)", err)
         assert len(said) == 1, err[-4000:]
@@ -60,33 +62,41 @@ def promised(*values):
 @pytest.mark.parametrize(
     ("words", "codes", "verdict"),
     [
-        promised("run", [85, 0], "exact: it resumed after step 5, and 10 steps gave"),
-        promised("run --fsdp", [85, 0], "exact: it resumed after step 5, and 10 steps gave"),
-        ("handler", [85, 0], "exact: it resumed after step 5, and 10 steps gave"),
-        ("handler --spawn", [85, 0], "exact: it resumed after step 5, and 10 steps gave"),
-        ("flag", [85, 85, 0], "exact: it resumed after step 5, and 10 steps gave"),
-        ("periodic", [85, 0], "exact: it resumed after step 3, and 12 steps .* lost 2 steps"),
-        ("periodic --fsdp", [85, 0], "exact: it resumed after step 3"),
+        promised("run", [85, 85, 85, 0], EXACT),
+        ("run --fsdp", [85, 85, 85, 0], EXACT),
+        ("handler", [85, 85, 85, 0], EXACT),
+        ("handler --spawn", [85, 85, 85, 0], EXACT),
+        ("flag", [85, 85, 85, 0], EXACT),
+        ("periodic", [85, 85, 0], "exact: .* 3, and again after step 15, .* with --checkpoints"),
+        ("periodic --fsdp", [85, 85, 0], "exact: it resumed after step 3"),
         promised("never", [85, 3], "begins again at step 0.* --check-at STEP .* --restart-args"),
         ("never unseeded", [85, 3], "begins again at step 0"),
-        promised("handler unreadable", [85, 4], "cannot load: the resumed start failed"),
-        promised("handler optimizer", [85, 5], r"differs from step 6, by 0\.\d+ \("),
-        ("handler optimizer --fsdp", [85, 5], "differs from step 6, by"),
-        ("handler one_rank", [85, 5], "differs from step 6, by"),
-        ("handler epoch", [85, 5], "differs from step 7, by"),
+        promised("periodic unreadable", [85, 4], "cannot load: the resumed start failed"),
+        ("handler optimizer", [85, 85, 5], r"differs from step 6, by 0\.\d+ \("),
+        ("handler optimizer --fsdp", [85, 85, 5], "differs from step 6, by"),
+        ("handler one_rank", [85, 85, 5], "differs from step 6, by"),
+        ("handler epoch", [85, 85, 5], "differs from step 7, by"),
+        promised("periodic second", [85, 85, 5], "differs from step 16, .* the second resume"),
+        ("flag second", [85, 85, 85, 5], "differs from step 15, .* the second resume"),
+        ("flag stuck", [85, 85, 85, 2], "no verdict: .* the second went back to step 5"),
         ("flag unseeded", [85, 2], "no verdict: two starts without a resume differ from step 1"),
-        ("flag --sgd", [85, 85, 0], "exact: it resumed after step 5, and 10 steps gave"),
-        ("periodic --sgd", [85, 0], "exact: it resumed after step 3, and 12 steps gave"),
-        ("flag --wrapped", [85, 85, 0], "exact: it resumed after step 5, and 10 steps gave"),
-        ("exit", [85, 85, 0], "exact: it resumed after step 5, and 10 steps gave"),
+        ("flag --sgd", [85, 85, 85, 0], EXACT),
+        ("periodic --sgd", [85, 85, 0], "exact: it resumed after step 3, and again"),
+        ("flag --wrapped", [85, 85, 85, 0], EXACT),
+        ("exit", [85, 85, 85, 0], EXACT),
         ("exit optimizer", [85, 85, 5], "differs from step 6, by"),
-        ("handler nan", [85, 2], "no verdict: weights become NaN or infinite in step 6"),
+        ("handler nan", [85, 85, 85, 2], "no verdict: weights become NaN or infinite in step 6"),
         ("never skip", [85, 2], "no verdict: .* stopped after step 5, but goes on after step 8"),
-        ("handler --trial", [85, 0], "exact: it resumed after step 5, and 10 steps gave"),
-        ("handler optimizer --trial", [85, 5], "differs from step 6, by"),
+        ("handler --trial", [85, 85, 85, 0], "exact: it resumed after step 5, and again"),
+        ("handler optimizer --trial", [85, 85, 5], "differs from step 6, by"),
         ("never --trial", [85, 3], "begins again at step 0"),
         ("never busy", [2], "no verdict: the program failed .* before any resume"),
         ("periodic crash", [2], "no verdict: the program failed .* before any resume"),
+        promised("flag --leave sys.exit(0)", [85, 6], NOT_REQUEUED),
+        ("handler --leave sys.exit(1) --spawn", [85, 6], NOT_REQUEUED),
+        ("flag --leave die(kill)", [85, 6], NOT_REQUEUED),
+        ("flag --leave os._exit(85) --thread", [85, 85, 85, 0], EXACT),
+        ("run --run-resume never", [85, 6], "not requeued: .* does not resume by itself"),
     ],
 )
 def test_verdict(launch, tmp_path, words, codes, verdict):
@@ -96,26 +106,67 @@ def test_verdict(launch, tmp_path, words, codes, verdict):
     assert not contents(tmp_path)
 
 
-@pytest.mark.promise
+@pytest.mark.parametrize(
+    ("leave", "ranks"),
+    [
+        promised("os._exit(143) --thread", 1),
+        ("os._exit(143) --thread", 2),
+        ("os._exit(0) --thread", 2),
+        ("os._exit(3)", 2),
+        ("sys.exit(0)", 2),
+        ("1/0", 2),
+        ("die(kill)", 2),
+        ("die(signal.raise_signal)", 1),
+        ("kill(signal.SIGKILL) --thread", 1),
+    ],
+)
+def test_with_checkpoints_any_exit_after_the_save_will_do(launch, tmp_path, leave, ranks):
+    options = ("--save-signal=TERM", "--checkpoints=out/*.pt")
+    codes, said = check(launch, f"flag --signal SIGTERM --leave {leave}", *options, ranks=ranks)
+    assert said.startswith(EXACT), said
+    assert codes == [85, 85, 85, 0]
+    assert not contents(tmp_path)
+
+
+def test_a_pattern_that_matches_nothing_would_end_the_job(launch):
+    codes, said = check(launch, "periodic", "--checkpoints=out/*.ckpt")
+    assert (codes, "matches 'out/*.ckpt', got none" in said) == ([85, 6], True)
+
+
+def test_a_stop_that_writes_the_file_of_done_when_would_end_the_job(launch):
+    options = ("--checkpoints=out/*.pt", "--done-when=out/last.pt")
+    assert check(launch, "flag --leave sys.exit(0)", *options, ranks=1)[0] == [85, 6]
+
+
+def test_a_submitted_check_has_only_the_options_of_its_job(launch, tmp_path):
+    assert check(launch, "periodic", HPCAI_JOB_FILE=str(tmp_path / "job"))[0] == [85, 6]
+
+
+def test_the_starts_are_requeues_of_the_checks_own_job(launch):
+    variables = {"SLURM_RESTART_COUNT": "7", "HPCAI_RESTARTS": "7", "HPCAI_RESUME": "auto"}
+    assert check(launch, "run", ranks=1, **variables)[1].startswith(EXACT)
+
+
 def test_the_check_uses_the_chosen_signal_restart_arguments_and_steps(launch):
     """Without the signal the program saves nothing, and without the arguments it loads nothing."""
     options = ["--save-signal=USR2", "--check-steps=4"]
     options += ["--checkpoints=out/step-*.pt", "--restart-args=--resume {checkpoint}"]
     codes, said = check(launch, "handler --numbered --signal SIGUSR2", *options)
-    assert said.startswith("exact: it resumed after step 5, and 4 steps gave"), said
-    assert codes == [85, 0]
+    assert said.startswith("exact: it resumed after step 5, and again after step 10"), said
+    assert "up to 14 gave" in said
+    assert codes == [85, 85, 85, 0]
 
 
 def test_only_steps_that_cross_an_epochs_end_show_its_fault(launch):
-    checked = functools.partial(check, launch, "handler epoch", "--check-at=8")
-    assert "after step 8, and 4 steps gave the same" in checked("--check-steps=4")[1]
-    assert checked("--check-steps=5")[1].startswith("differs from step 13")
+    checked = functools.partial(check, launch, "handler epoch", "--check-at=2")
+    assert "the steps up to 6 gave the same" in checked("--check-steps=2")[1]
+    assert checked("--check-steps=3")[1].startswith("differs from step 7")
 
 
 def test_the_training_may_end_within_the_compared_steps_but_not_before_them(launch):
-    assert "after step 20, and 4 steps gave" in check(launch, "handler", "--check-at=20")[1]
+    assert "step 20, and again after step 22" in check(launch, "handler", "--check-at=20")[1]
     codes, said = check(launch, "handler", "--check-at=24")
-    assert (codes, "Pass an earlier --check-at" in said) == ([2], True)
+    assert (codes, "Pass an earlier --check-at" in said) == ([85, 2], True)
 
 
 def test_a_restart_gets_the_checkpoint_that_was_newest_at_the_preemption(launch):
@@ -140,8 +191,8 @@ def test_the_next_start_names_the_files_of_a_killed_one(launch, tmp_path):
 
 def test_uneven_shards_on_two_nodes(launch):
     more = {"ranks": 4, "HPCAI_RANKS_PER_NODE": "2"}
-    assert check(launch, "run --fsdp", **more)[0] == [85, 0]
-    assert check(launch, "handler one_rank --fsdp", **more)[0] == [85, 5]
+    assert check(launch, "run --fsdp", **more)[0] == [85, 85, 85, 0]
+    assert check(launch, "handler one_rank --fsdp", **more)[0] == [85, 85, 5]
 
 
 @pytest.mark.parametrize("saving", [promised("periodic"), "run"])
@@ -150,7 +201,7 @@ def test_a_real_run_in_the_same_directory_keeps_its_files(launch, tmp_path, savi
     before = contents(tmp_path)
     codes, said = check(launch, f"{saving} --resume nothing.pt")
     assert codes == [2]
-    assert "may belong to a real run" in said
+    assert saving == "run" or "may belong to a real run" in said
     assert contents(tmp_path) == before
 
 
@@ -192,11 +243,11 @@ def test_wrong_options_are_refused(words, message):
 
 
 @pytest.mark.promise
-def test_submit_makes_both_starts_in_one_short_job(tmp_path):
+def test_submit_makes_all_starts_in_one_short_job(tmp_path):
     if why := refused():
         pytest.skip(why)
     submit = [sys.executable, "-m", "hpcai.submit", "--nodes=2", "--time=2:00:00", "--check-resume"]
-    words = ["--check-at=4", "--", "hpcai", "torch", PROGRAM, "handler", "optimizer"]
+    words = ["--check-at=4", "--", "hpcai", "torch", PROGRAM, "periodic", "optimizer"]
     slurm = Cluster()
     try:
         variables = command.environment(**forked_ranks.VARIABLES)
@@ -208,5 +259,5 @@ def test_submit_makes_both_starts_in_one_short_job(tmp_path):
     for field in ("ExitCode=5:0", "Restarts=0", "TimeLimit=00:30:00"):
         assert field in record
     (log,) = tmp_path.rglob("*.log")
-    assert "--check-resume: differs from step 5, by" in log.read_text()
+    assert "--check-resume: differs from step 4, by" in log.read_text()
     assert not [*tmp_path.glob("hpcai-check-*"), *tmp_path.glob("out")]

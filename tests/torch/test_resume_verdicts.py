@@ -32,8 +32,8 @@ IMPORTS = {
 
 EXACT, NO_VERDICT, DIFFERS, REQUEUE = 0, 2, 5, 85
 
-CHECKED_STEPS = 10
-"""The default of --check-steps. It reaches the last step of most set-ups."""
+CHECKED_STEPS = 20
+"""Twice the default of --check-steps. It reaches the last step of most set-ups."""
 
 TRAINER_NOTES = ("samples", "rate", "weights")
 
@@ -111,7 +111,7 @@ def traces(folder):
 def check(launch, folder, *options):
     """Repeat the check while it asks for that. Return its last exit code and its verdict."""
     phase = "preempt"
-    for _ in range(3):
+    for _ in range(4):
         code, _, err = launch(folder, "--check-resume", *options, PHASE=phase)
         verdict = re.search(r"--check-resume: (.*)", err)
         assert verdict, err[-4000:]

@@ -20,9 +20,9 @@ ZOO = os.environ.get("ZOO_RESUMES")
 
 pytestmark = pytest.mark.skipif(ZOO is None, reason="run make zoo-resumes")
 
-MAX_STARTS = 3
+MAX_STARTS = 4
 
-EXIT_CODES = {"exact": 0, "no": 2, "begins": 3, "cannot": 4, "differs": 5}
+EXIT_CODES = {"exact": 0, "no": 2, "begins": 3, "cannot": 4, "differs": 5, "not": 6}
 """By the first word of a verdict."""
 
 CACHES = {"__pycache__", "cache"}

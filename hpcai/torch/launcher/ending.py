@@ -35,6 +35,9 @@ CLEANUP_GRACE_S = 30.0
 
 _exit = os._exit
 
+before_immediate_exit = list[Callable[[int], None]]()
+"""They get the code of a program's `os._exit`, unless that raises ImmediateExit."""
+
 
 class ImmediateExit(BaseException):
     """`os._exit` in a function that stands for a process of its own."""
@@ -146,11 +149,12 @@ def set_release(release: Callable[[], object] | None) -> None:
 @contextlib.contextmanager
 def in_worker() -> Iterator[None]:
     """Make `os._exit` raise ImmediateExit within this context."""
+    was_in_worker = _ending.in_worker
     _ending.in_worker = True
     try:
         yield
     finally:
-        _ending.in_worker = False
+        _ending.in_worker = was_in_worker
 
 
 def skip_rest_of_program(code: int = 0) -> NoReturn:
@@ -338,6 +342,9 @@ def _exit_immediately(status: int) -> None:
     A launcher treats a rank that exits without MPI_Finalize as failed, and kills the others.
     """
     is_from_hpcai = _globals_of_caller().get("__name__", "").startswith("hpcai.")
+    if not (is_from_hpcai or (_ending.in_worker and _is_main_thread_of_rank())):
+        for function in before_immediate_exit:
+            function(status)
     if _is_main_thread_of_rank() and not is_from_hpcai:
         _exit_as_rank(status)
     _exit(status)

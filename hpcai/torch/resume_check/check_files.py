@@ -2,11 +2,11 @@
 
 The program writes where it always does, since only it knows its paths. Python's audit hook reports
 each change of a file before it happens. A new path goes into the *journal*, and is the check's own.
-A change of any other file ends the check.
+A change of any other file ends the check. Only a known library may change its cache.
 
-The first start trains on after its save, and may replace that checkpoint. So its own files are
-*kept* at that moment, as hard links. Each start ends by deleting its own files, lest a real run
-resume from them. The start that resumes first gets the kept files back.
+A start may train on after its preemption, and replace that checkpoint. So its own files are *kept*
+at that moment, as hard links. Each start ends by deleting its own files, lest a real run resume
+from them. A start that resumes first gets the kept files back.
 """
 
 from __future__ import annotations
@@ -14,11 +14,13 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import re
 import shutil
 import stat
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
@@ -29,7 +31,17 @@ from hpcai.run.queue.requeue import TRAINING_EVENT
 
 _WRITING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 
-_NO_FILES = ("/dev/null", "/dev/shm/sem.", "/dev/shm/torch_", "/proc/", "/sys/")
+_NO_WORK = re.compile(r"^/dev/shm/(sem\.|torch_)[^/]*$|^/(proc|sys)/|/__pycache__(/|$)")
+
+_CACHE_VARIABLE = re.compile(r".*_CACHE(_DIR|_HOME)?|HF_HOME|TORCH_(HOME|EXTENSIONS_DIR)")
+
+_CACHING_MODULE = re.compile(
+    r"huggingface_hub\.(file_download|_snapshot_download)|datasets\.(builder|load|download)"
+    r"|transformers\.dynamic_module_utils|evaluate\.|filelock|matplotlib\.font_manager|triton\."
+    r"|torch\.(hub|_inductor|_dynamo\.pgo|utils\.cpp_extension)|cupy\.cuda|numba\.core\.caching"
+    r"|fsspec\.implementations\.cache|hpcai\.(comm\.base\.tuning_cache|ops\.gpu\.compiled)"
+)
+"""How the names of modules begin that keep downloads and compiled kernels for all jobs."""
 
 CALLS_UNDER_WAY_S = 0.2
 """The time in which another rank creates a file that it has just entered into its journal."""
@@ -59,13 +71,9 @@ class CheckFiles:
         node, nodes: this rank's node, and their number. Each node has a journal of its own, since
             NFS loses lines that several nodes append to one file.
         refuse: ends the check, since the program is about to change this file of somebody else.
-
-    Attributes:
-        changes: how often this rank's program has changed one of the check's own files.
     """
 
     def __init__(self, folder: Path, node: int, nodes: int, refuse: Callable[[str], NoReturn]):
-        self.changes = 0
         self._folder = folder
         self._elected = folder / "elected"
         self._journals = [folder / f"journal-{number}" for number in range(nodes)]
@@ -74,7 +82,6 @@ class CheckFiles:
         self._own: set[str] = set()
         self._thread = threading.local()
         self._is_deleting = False
-        self._directory = os.path.realpath(os.getcwd())
         self._handlers: dict[str, Callable[..., object]] = {
             "open": self._before_open,
             "os.truncate": lambda path, _: self._before_open(path),
@@ -84,7 +91,6 @@ class CheckFiles:
             "os.link": lambda _, path, __, at: self._note_if_new(_entry(path, at)),
             "os.symlink": lambda _, path, at: self._note_if_new(_entry(path, at)),
             "sqlite3.connect": lambda path: self._note_if_new(_entry(path)),
-            "socket.bind": lambda _, address: self._before_bind(address),
             TRAINING_EVENT: self._before_training,
         }
 
@@ -109,6 +115,7 @@ class CheckFiles:
             _open_zipfile_writer=functools.partial(self._announcing, 0),
             serialize_file=functools.partial(self._announcing, 1),
             save=functools.partial(self._announcing, 1),
+            make_fid=functools.partial(self._announcing, 0),
         )
 
     def keep(self) -> list[KeptPath]:
@@ -131,7 +138,7 @@ class CheckFiles:
         for one in kept:
             if one.link and os.path.lexists(one.path):
                 raise UsageError(
-                    f"expected no {one.path}, where the check's first start had saved, but another "
+                    f"expected no {one.path}, where the check had saved, but another "
                     f"run has written it since. {OTHER_DIRECTORY_ADVICE}"
                 )
         for path, _, link, size in kept:
@@ -139,8 +146,10 @@ class CheckFiles:
             if not link:
                 os.makedirs(path, exist_ok=True)
                 continue
-            if not os.path.islink(link) and os.path.getsize(link) > size:
-                os.truncate(link, size)  # a log that was open has grown since
+            status = os.lstat(link)
+            # A log that was open has grown since. With a further name it may be a real run's.
+            if status.st_size > size and status.st_nlink == 1:
+                os.truncate(link, size)
             os.rename(link, path)
         _restore_times(kept)
 
@@ -178,7 +187,7 @@ class CheckFiles:
         own = self._read_journals()
         directories = (Path(path) for path in own if not os.path.islink(path))
         inner = (str(path) for directory in directories for path in directory.glob("*"))
-        return sorted(path for path in inner if path not in own and not self._is_shared(path))
+        return sorted(path for path in inner if path not in own and not _may_be_cache(path))
 
     def _link(self, path: str, name: str, own: set[str]) -> str:
         """Keep a file. A copy will not do if a link can: Lightning's record knows its inode."""
@@ -214,7 +223,8 @@ class CheckFiles:
         @functools.wraps(write)
         def announce_and_write(*args: Any, **kwargs: Any) -> Any:
             by_keyword = kwargs.get("filename", kwargs.get("path"))
-            self._audit("open", tuple(args[position : position + 1]) or (by_keyword,))
+            if args[position + 1 : position + 2] != ("r",):  # h5py also opens files to read them
+                self._audit("open", args[position : position + 1] or (by_keyword,))
             return write(*args, **kwargs)
 
         return announce_and_write
@@ -222,11 +232,6 @@ class CheckFiles:
     def _before_training(self, directory: str) -> None:
         if "://" in directory:  # no event tells of remote files
             self._refuse(directory)
-
-    def _before_bind(self, address: Any) -> None:
-        """Note a Unix socket's file. A loader's workers make one each, and delete it later."""
-        if isinstance(address, str) and address and not address.startswith("\0"):
-            self._note_if_new(_entry(address))
 
     def _before_open(self, name: Any, _mode: Any = None, flags: int = os.O_WRONLY) -> None:
         if not flags & _WRITING_FLAGS or not isinstance(name, str | bytes | os.PathLike):
@@ -255,7 +260,7 @@ class CheckFiles:
     def _claim(self, path: str) -> bool:
         """Refuse to change a file of somebody else. Return whether it is the check's own."""
         self._note_if_new(path)
-        if self._is_shared(path):
+        if _is_shared(path):
             return False
         # In a directory that the check has made, a library may have written unseen.
         candidates = {path, os.path.dirname(path)} if os.path.isfile(path) else {path}
@@ -265,13 +270,12 @@ class CheckFiles:
             if journal is None:
                 self._refuse(path)
             self._own |= _paths_in(journal)
-        self.changes += 1
         return True
 
     def _note_if_new(self, path: str) -> None:
         if self._is_deleting:
             threading.Event().wait()  # the process is about to exit
-        if self._is_shared(path):
+        if _is_shared(path):
             return
         if self._elected.exists() or not self._folder.exists():
             raise PermissionError(f"the resume check has ended, and would leave {path} behind")
@@ -280,16 +284,6 @@ class CheckFiles:
         self._own.add(path)
         with self._journal.open("ab", buffering=0) as journal:
             journal.write(os.fsencode(path) + b"\0")
-
-    def _is_shared(self, path: str) -> bool:
-        """Return whether a path holds no work of a run, and other jobs may need it: a cache."""
-        if path.startswith(_NO_FILES) or "/__pycache__/" in f"{path}/":
-            return True
-        if path.endswith(".lock") and os.path.isfile(path) and not os.path.getsize(path):
-            return True
-        # A variable may also name the directory of all the user's runs.
-        caches = (cache for cache in _caches() if not f"{self._directory}/".startswith(cache))
-        return f"{path}/".startswith(tuple(caches))
 
     def _read_journals(self) -> set[str]:
         return set().union(*map(_paths_in, self._journals))
@@ -319,12 +313,21 @@ def _entry(name: Any, directory_fd: int = -1) -> str:
     return os.path.normpath(os.path.join(os.path.realpath(parent), last))
 
 
-def _caches() -> list[str]:
-    """Return the directories of downloads and compiled kernels, each with a slash at its end."""
-    variables = os.environ
-    found = [f"~/{name}" for name in (".cache", ".config", ".triton", ".nv", ".keras")]
-    found += [variables[name] for name in variables if name.endswith(("_CACHE", "_CACHE_DIR"))]
-    found += [variables.get("XDG_CACHE_HOME", ""), variables.get("TORCH_EXTENSIONS_DIR", "")]
-    for home in filter(None, map(variables.get, ("HF_HOME", "TORCH_HOME"))):
-        found += [f"{home}/{name}" for name in ("hub", "datasets", "modules", "xet")]
-    return [f"{os.path.realpath(os.path.expanduser(path))}/" for path in found if path]
+def _is_shared(path: str) -> bool:
+    """Return whether the file that this thread is about to change holds no work of a run."""
+    if path.endswith(".lock") and os.path.isfile(path) and not os.path.getsize(path):
+        return True
+    if Path(path).is_socket():  # a loader's workers make one each, and delete it later
+        return True
+    # The place alone proves nothing, since a cache's variable may name the parent of all runs.
+    callers = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
+    is_cache = any(map(_CACHING_MODULE.match, callers)) and _may_be_cache(path)
+    return is_cache or bool(_NO_WORK.search(path))
+
+
+def _may_be_cache(path: str) -> bool:
+    """Return whether a path lies where libraries keep their caches."""
+    caches = [f"~/{name}" for name in (".cache", ".triton", ".cupy")]
+    caches += [value for name, value in os.environ.items() if _CACHE_VARIABLE.fullmatch(name)]
+    resolved = (os.path.realpath(os.path.expanduser(cache)) for cache in caches if cache)
+    return "/__pycache__" in path or any(map(Path(path).is_relative_to, resolved))

@@ -4,15 +4,17 @@
 
 SAVING is how it saves: "run" by hpcai.Run, "periodic" after every third step, "handler" in a signal
 handler that exits, "flag" after the step in which the signal came, "exit" in an exit function, or
-"never".
+"never". --leave is how it exits after that save.
 """
 
 import argparse
 import atexit
 import contextlib
+import ctypes
 import os
 import signal
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -40,6 +42,8 @@ FAULTS = (
     "skip",
     "killed",
     "busy",
+    "second",
+    "stuck",
 )
 """The checkpoint lacks the optimizer, the number of decays, or a value of rank 1; and so on."""
 
@@ -55,6 +59,9 @@ parser.add_argument("--sgd", action="store_true", help="an optimizer without sta
 parser.add_argument("--wrapped", action="store_true", help="a step within a step, which may fail")
 parser.add_argument("--numbered", action="store_true")
 parser.add_argument("--signal", default="SIGUSR1", help="the signal on which it saves")
+parser.add_argument("--leave", default="sys.exit(85)", help="the code that follows the save")
+parser.add_argument("--thread", action="store_true", help="a thread runs that code")
+parser.add_argument("--run-resume", help="the argument of hpcai.Run")
 args = parser.parse_args()
 
 
@@ -69,7 +76,7 @@ class Training:
         self.model = wrap(torch.nn.Sequential(*layers))
         kind = torch.optim.SGD if args.sgd else torch.optim.Adam
         self.optimizer = kind(self.model.parameters(), 0.01)
-        self.step = self.decays = 0
+        self.step = self.first_step = self.decays = 0
         self.scale = 1.0
 
     def train_step(self):
@@ -78,7 +85,7 @@ class Training:
         if args.fault == "busy" and self.step == 2:
             fail_while_rank_0_writes()
         if args.fault == "killed" and self.step == 4:
-            os.kill(os.getpid(), signal.SIGKILL)
+            ctypes.CDLL(None).kill(os.getpid(), signal.SIGKILL)  # as from outside
         if self.step % STEPS_IN_EPOCH == 0:
             self.decays += 1
             self.optimizer.param_groups[0]["lr"] = 0.01 / self.decays
@@ -102,17 +109,19 @@ class Training:
     def save(self):
         whole = StateDictOptions(full_state_dict=True)
         weights, moments = get_state_dict(self.model, self.optimizer, options=whole)
-        if dist.get_rank() == 0:
+        if dist.get_rank() == 0 and not (args.fault == "stuck" and self.first_step):
             os.makedirs("out", exist_ok=True)
             path = f"out/step-{self.step}.pt" if args.numbered else "out/last.pt"
             if args.newest:
                 time.sleep(0.02)
                 os.mkdir(f"out/{self.step}")
                 path = f"out/{self.step}/last.pt"
-            torch.save([weights, moments, self.step, self.decays], path)
+            step = self.step - self.first_step if args.fault == "second" else self.step
+            torch.save([weights, moments, step, self.decays], path)
 
     def load(self):
         weights, moments, self.step, decays = torch.load(args.resume)
+        self.first_step = self.step
         if args.fault == "unreadable":
             raise KeyError("scheduler")
         if args.fault != "epoch":
@@ -138,7 +147,8 @@ def fail_while_rank_0_writes():
 
 
 def with_run(training):
-    with hpcai.Run("out", quiet=True) as run:
+    options = {"resume": args.run_resume} if args.run_resume else {}
+    with hpcai.Run("out", quiet=True, **options) as run:
         run.track(model=training.model, optimizer=training.optimizer)
         for step in run.steps(STEPS):
             training.step = step
@@ -146,10 +156,25 @@ def with_run(training):
             training.train_step()
 
 
+def die(send):
+    """End by the signal's default action."""
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    send(signal.SIGTERM)
+
+
+def kill(number):
+    os.kill(os.getpid(), number)
+
+
 def with_own_checkpoints(training):
     def save_and_exit(*_):
         training.save()
-        sys.exit(85)
+        dist.barrier()
+        if args.thread:
+            thread = threading.Thread(target=exec, args=[args.leave, globals()])
+            thread.start()
+            thread.join()
+        exec(args.leave)
 
     signals = []
     handlers = {"handler": save_and_exit, "flag": lambda number, _: signals.append(number)}
