@@ -30,12 +30,10 @@ UNREACHED = {
     *("_warn_within_accumulation", "warning", "_warn_of_rise"),
     *("_warn", "tensors", "versions", "untested", "say", "_write_line", "fitting_job"),
     *("probe", "describe", "sign"),
-    "_has_unsaved_state",  # a part of about_training
     "report",  # of a straggler, at the exit of `hpcai torch`
     "program_warnings",  # of `hpcai submit`
     *("_hear", "_poll_others", "_look_from_outside", "_cure_for_no_gpu"),  # of `hpcai torch`
     "_note_missing_gpus",  # needs a GPU
-    *("warn_unless_loadable", "about_training"),  # need Lightning
 }
 """The guarded functions that no program here reaches. Most need a launcher, accelerate or a scan."""
 

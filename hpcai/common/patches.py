@@ -96,6 +96,7 @@ def _lightning(package: str) -> Patch:
         targets=(f"{trainer}._run_stage", *loops, f"{trainer}._fit_impl"),
         optional=(
             f"{fabric}.plugins.io.torch_io:_atomic_save",
+            f"{package}.loops:_FitLoop.setup_data",
             f"{package}.utilities.combined_loader:CombinedLoader.__iter__",
             f"{fabric}.loggers.csv_logs:_ExperimentWriter._check_log_dir_exists",
             f"{package}.trainer.connectors.checkpoint_connector:SLURMEnvironment",
@@ -104,9 +105,9 @@ def _lightning(package: str) -> Patch:
         when=f"the import of `{package}`, with {BRIDGE} under a launcher",
         reason="After SIGUSR1 `fit` saves a checkpoint and exits. From a `Callback`, a resume "
         "would skip a validation or a scheduler's step. `fit` gets a callback that adds random "
-        "states and loaders to that checkpoint. LightningCLI may replace its config.yaml after a "
+        "states and loaders to checkpoints. LightningCLI may replace its config.yaml after a "
         "restart. A checkpoint's file gets its name when it is whole. Each epoch notes its "
-        "sampler's random state, so that a resume can skip the finished batches. A record "
+        "random states and batches, so that a resume can replay the finished ones. A record "
         "tells whose a checkpoint is, so that no job resumes from another's link",
         noticed="One more callback during `fit`, and an exit after SIGUSR1. A checkpoint has a "
         "temporary name while it is written. After a resume in a new directory, that has the best "

@@ -1,9 +1,10 @@
-"""A preempted run of Lightning equals the undisturbed one, or was warned at its first step.
+"""A preempted run of Lightning equals the undisturbed one, or says why it cannot.
 
-programs/lightning_set_ups.py has the set-ups. With `pytest -s` the tests print their table.
+programs/lightning_set_ups.py has the set-ups.
 """
 
 import base64
+import collections
 import importlib.util
 import json
 import math
@@ -19,9 +20,8 @@ import pytest
 from hpcai.errors import CheckpointError
 from tests.support import command, shared_launch
 from tests.support.pytorch.lightning_table import (
-    CURES,
-    EQUAL_THOUGH_WARNED,
     ONE_RANK,
+    OTHER_DRAWS,
     PROMISED,
     TWO_RANKS,
 )
@@ -59,41 +59,81 @@ def texts(cell, kind):
     return [path.read_text() for path in sorted(cell.glob(f"*.{kind}"))]
 
 
+def samples_by_epoch(cell):
+    lines = "".join(texts(cell, "trace")).splitlines()
+    orders = [[], [], []]
+    for _, epoch, _, _, batch in (line.split(" ", 4) for line in lines if line.startswith("batch")):
+        orders[int(epoch)] += [sample[0] for sample in json.loads(batch)]
+    return orders
+
+
+def without_repeats(trace):
+    return "".join(dict.fromkeys(trace.splitlines(keepends=True)))
+
+
 @pytest.mark.timeout(1500)
 @pytest.mark.parametrize("name, ranks", SET_UPS)
-def test_a_set_up_is_equal_after_a_restart_or_was_warned_of(row, name, ranks):
+def test_a_set_up_is_equal_after_a_restart(row, name, ranks):
     """Compare each rank's samples, learning rates, validations and weights."""
     undisturbed, *cells = sorted(row.iterdir(), key=lambda cell: int(cell.name))
     expected = texts(undisturbed, "trace")
     assert len(expected) == ranks
     assert "weights" in expected[0]
-    equal = [texts(cell, "trace") == expected for cell in cells]
-    said = "".join(texts(undisturbed, "said"))
-    print(f"{name}: {sum(equal)} of {len(equal)} equal", "and warned" * bool(said))
+    for cell in cells:
+        if name in OTHER_DRAWS:
+            assert samples_by_epoch(cell) == samples_by_epoch(undisturbed)
+        elif name.startswith("crash"):  # the steps since the checkpoint are made twice
+            assert list(map(without_repeats, texts(cell, "trace"))) == expected, cell.name
+        else:
+            assert texts(cell, "trace") == expected, cell.name
 
     logs = ["".join(texts(cell, "said")) for cell in cells]
     finishing = 3 if name == "with_time" else 1  # a signal in the last steps stops nothing
     has_every_step = int(cells[-1].name) == len(cells)
     preemptions = sum("preempted: saved" in log for log in logs)
-    assert preemptions == len(cells) - (finishing if has_every_step else 0)
-    if name in CURES:
-        assert said.startswith("step 1: warning:")
-        assert CURES[name] in said
-    else:
-        assert not said
-        assert "warning" not in "".join(logs)
-    if name in EQUAL_THOUGH_WARNED.split() or name not in CURES:
-        assert all(equal), equal
+    if not name.startswith("crash"):
+        assert preemptions == len(cells) - (finishing if has_every_step else 0)
+    assert "warning" not in "".join(logs)
 
 
 @pytest.mark.timeout(1500)
 @pytest.mark.parametrize(
     "name, ranks",
-    [("other_batch_size", 2), ("other_seed", 2), ("other_ranks", 1), ("unsaved_position", 1)],
+    [
+        ("other_batch_size", 2),
+        ("other_seed", 2),
+        ("other_ranks", 1),
+        ("unsaved_position", 1),
+        ("shuffled_in_place", 1),
+    ],
 )
-def test_a_position_that_does_not_fit_is_warned_of_at_the_resume(row, name, ranks):
+def test_an_epoch_whose_position_does_not_fit_begins_again(row, name, ranks):
     assert "step 4: warning: the checkpoint has no position" in texts(row / "4", "said")[0]
-    assert all("weights" in trace for trace in texts(row / "4", "trace"))
+    for rank, trace in enumerate(texts(row / "4", "trace")):
+        assert "weights" in trace, rank
+    first, second, third = map(collections.Counter, samples_by_epoch(row / "4"))
+    assert first == third == collections.Counter(range(6 * ranks))
+    assert second >= first
+    assert second.total() == first.total() + 2 * ranks
+
+
+@pytest.mark.parametrize("name, ranks", [("other_order_in_one_cycle", 1)])
+def test_an_epoch_that_cannot_begin_again_goes_on_only_if_asked(row, name, ranks):
+    assert "HPCAI_RESUME=auto" in (row / "refusal").read_text()
+    assert texts(row / "4", "trace")[0].count("batch") == 9
+
+
+@pytest.mark.parametrize("name, ranks", [("ours_with_other_batch_size", 1)])
+def test_our_loader_ends_its_epoch_with_another_batch_size(row, name, ranks):
+    assert samples_by_epoch(row / "4") == [list(range(12))] * 3
+    assert texts(row / "4", "trace")[0].count("validation") == 3
+
+
+@pytest.mark.parametrize("name, ranks", [("state_of_data", 1)])
+def test_state_that_no_checkpoint_holds_forbids_a_requeue(row, name, ranks):
+    said = texts(row / "0", "said")[0]
+    assert said.startswith("step 0: warning: the training's loader does not save the state_dict")
+    assert "not requeued" in said
 
 
 @pytest.mark.timeout(1500)
@@ -101,10 +141,7 @@ def test_a_position_that_does_not_fit_is_warned_of_at_the_resume(row, name, rank
     "name, ranks", [("injected_stateful", 2), ("injected_early", 2), ("injected_subset", 2)]
 )
 def test_lightning_shards_our_loader(row, name, ranks):
-    lines = "".join(texts(row / "0", "trace")).splitlines()
-    orders = [[], [], []]
-    for _, epoch, _, _, batch in (line.split(" ", 4) for line in lines if line.startswith("batch")):
-        orders[int(epoch)] += [sample[0] for sample in json.loads(batch)]
+    orders = samples_by_epoch(row / "0")
     assert all(sorted(order) == list(range(12)) for order in orders)
     assert orders[0] != orders[1]
 
@@ -156,14 +193,14 @@ def test_a_write_that_breaks_off_leaves_the_last_checkpoint(tmp_path):
 
 @pytest.mark.parametrize("damage", ["too_long", "cut"])
 def test_a_stored_generator_is_unpacked_with_a_limit(damage):
-    from hpcai.torch.frameworks.lightning_state import _decode_into
+    from hpcai.torch.frameworks.lightning_generators import decode_into
 
     def stored(packed):
         return base64.b64encode(packed).decode()
 
     text = repr(random.Random(1).getstate()).encode()  # as checkpoints hold it
     generator = random.Random(2)
-    _decode_into(generator, stored(zlib.compress(text)))
+    decode_into({"one": generator}, {"one": stored(zlib.compress(text))})
     assert generator.random() == random.Random(1).random()
 
     packed = (
@@ -172,7 +209,7 @@ def test_a_stored_generator_is_unpacked_with_a_limit(damage):
     tracemalloc.start()
     try:
         with pytest.raises(CheckpointError, match="damaged"):
-            _decode_into(generator, stored(packed))
+            decode_into({"one": generator}, {"one": stored(packed)})
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

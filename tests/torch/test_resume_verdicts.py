@@ -50,12 +50,9 @@ END_IN_THE_SAVE = ("trainer-crash", "trainer-leave")
 
 UNFIT_POSITIONS = ("other_batch_size", "other_seed", "other_ranks", "unsaved_position")
 
-FOR_ONE_RANK = {"generator_and_workers", "two_shuffled", "two_shuffled_with_time"}
-"""Lightning cannot give a sampler to a loader whose `shuffle` is a positional argument."""
-
 
 def cases():
-    """Return each set-up on one rank. On two are those that the tables run so, and the warned ones.
+    """Return each set-up on one rank. On two are those that the tables run so.
 
     An epoch has three steps. After step 4 a resume must restore both the epoch and the position.
     After step 2 it must begin the next epoch rightly.
@@ -66,13 +63,15 @@ def cases():
         "trainer": {*trainer_table.TABLE, "crash", "leave"},
     }
     on_two = {
-        "lightning": {*distributed, *lightning_table.CURES} - FOR_ONE_RANK,
+        "lightning": distributed,
         "trainer": set(trainer_table.TABLE),
     }
     found = []
     for names, ranks, step in ((on_one, 1, 4), (on_two, 2, 2)):
         for framework in names:
             for name in sorted(names[framework]):
+                if framework == "lightning" and name.startswith("crash"):
+                    continue  # it gets no signal
                 ends_early = name in ("short_epoch", "new_seeds", "long_stream")
                 found.append((framework, name, ranks, 2 if ends_early else step))
     return found

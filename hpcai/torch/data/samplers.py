@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -41,15 +41,13 @@ def shuffled(indices: Sequence[int], generator: torch.Generator | None) -> Sampl
     return SamplerOrder(indices, shuffles=True, seed=seed)
 
 
-def order_of(sampler: Any, shuffle: Callable[..., SamplerOrder] = shuffled) -> SamplerOrder:
+def order_of(sampler: Any) -> SamplerOrder:
     """Return a sampler's order. Raises: UsageError for a sampler whose order hpcai cannot know."""
     name = type(sampler).__name__
     inner = unwrapped(sampler)
     is_wrapper = inner is not sampler and not has_own_state(inner)
     if is_wrapper or _iterates_as(sampler, "DistributedSampler", "StatefulDistributedSampler"):
-        whole = (
-            order_of(inner, shuffle) if is_wrapper else SamplerOrder(range(len(sampler.dataset)))
-        )
+        whole = order_of(inner) if is_wrapper else SamplerOrder(range(len(sampler.dataset)))
         require(seed=(sampler.seed, integer(0, MAX_SEED)))
         size = sampler.num_replicas
         multiple = size if sampler.drop_last else 1
@@ -64,14 +62,14 @@ def order_of(sampler: Any, shuffle: Callable[..., SamplerOrder] = shuffled) -> S
     if _iterates_as(sampler, "SequentialSampler"):
         return SamplerOrder(range(len(sampler.data_source)))
     if _iterates_as(sampler, "SubsetRandomSampler"):
-        return shuffle(sampler.indices, sampler.generator)
+        return shuffled(sampler.indices, sampler.generator)
     if _iterates_as(sampler, "RandomSampler"):
         if sampler.replacement or sampler.num_samples != len(sampler.data_source):
             raise UsageError(
                 f"sampler: expected each sample once, got {name} with replacement or num_samples; "
                 f"{ADVICE}"
             )
-        return shuffle(range(len(sampler.data_source)), sampler.generator)
+        return shuffled(range(len(sampler.data_source)), sampler.generator)
     if type(sampler) in (list, tuple, range):
         return SamplerOrder(sampler)
     raise UsageError(
@@ -87,17 +85,6 @@ def unwrapped(sampler: Any) -> Any:
         LIGHTNING
     )
     return sampler.dataset._sampler if is_wrapper else sampler
-
-
-def are_supported(loader: Any) -> bool:
-    """Return whether hpcai's loader takes the samplers of another loader. Draws no seed."""
-    if not _iterates_as(getattr(loader, "batch_sampler", None), "BatchSampler"):
-        return False
-    try:
-        order_of(loader.batch_sampler.sampler, shuffle=lambda indices, _: SamplerOrder(indices))
-    except UsageError:
-        return False
-    return True
 
 
 def require_batch_sampler(batch_sampler: Any) -> None:

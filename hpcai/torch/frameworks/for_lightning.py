@@ -1,7 +1,7 @@
 """Lets Lightning's Trainer survive preemption. See preemption.py.
 
 This file ties into Lightning's loops, and chooses the moment to leave. The files lightning_*.py
-hold the checkpoint's place, the choice of one to resume, its additional state, the plain loaders,
+hold the checkpoint's place, the choice of one to resume, its additional state, the loaders' replay,
 the time estimate, the nodes and the warnings.
 """
 
@@ -20,18 +20,27 @@ from typing import Any
 
 from hpcai.common import environment, patches
 from hpcai.common.importing import after_import
-from hpcai.run.queue import signals, site_signals
-from hpcai.torch.backend import start
+from hpcai.errors import UsageError
+from hpcai.run.queue import continuation, signals, site_signals
+from hpcai.torch.backend import backends, start
 from hpcai.torch.data import StatefulDataLoader
 from hpcai.torch.frameworks import (
     lightning_files,
+    lightning_migration,
     lightning_nodes,
     lightning_resume,
     lightning_state,
     lightning_warnings,
 )
-from hpcai.torch.frameworks.lightning_loaders import PlainLoaders, loaders_of
+from hpcai.torch.frameworks.lightning_attributes import ModuleAttributes
+from hpcai.torch.frameworks.lightning_loaders import loaders_of
 from hpcai.torch.frameworks.lightning_pace import EpochPace
+from hpcai.torch.frameworks.lightning_state import (
+    TRAINING_DATA,
+    VALIDATION_DATA,
+    FitNotes,
+    saving_hook,
+)
 from hpcai.torch.frameworks.lightning_warnings import HOW_TO_RESUME
 from hpcai.torch.frameworks.preemption import WatchedTraining
 
@@ -65,7 +74,8 @@ def install(module: Any) -> None:
         on_run_start=_calling_back,
         on_advance_end=_calling_back,
         _atomic_save=lightning_files.renaming,
-        __iter__=_noting_starts,
+        setup_data=_calling_back,
+        __iter__=_watching_loaders,
         # Where it detects Slurm, Lightning loads the newest hpc_ckpt_N.ckpt, of whichever job.
         SLURMEnvironment=lambda _: types.SimpleNamespace(detect=lambda: False),
         _check_log_dir_exists=_keeping_metrics,
@@ -146,8 +156,9 @@ def _choosing(restore: Callable[..., None]) -> Callable[..., None]:
         path = call.ownership.choose(path)
         if has_weights_only and call.weights_only is None and call.ownership.is_trusted:
             # Hyperparameters often hold objects, and the program may have no ckpt_path at all.
-            return restore(connector, path, weights_only=False)
-        return restore(connector, path, *args, **kwargs)
+            args, kwargs = (), {"weights_only": False}
+        call.load = functools.partial(restore, connector, path, *args, **kwargs)
+        return call.load()
 
     return choose_and_restore
 
@@ -163,6 +174,7 @@ def _watching(run_stage: Callable[..., Any]) -> Callable[..., Any]:
                 call.ownership.repeat_end()
             else:
                 run_stage(trainer)
+                call.is_training = False
         lightning_files.finished_folders.add(str(trainer.default_root_dir))
         return None
 
@@ -190,15 +202,19 @@ def _calling_back(method: Callable[..., None]) -> Callable[..., None]:
     return run_and_call
 
 
-def _noting_starts(make_iterators: Callable[[Any], Any]) -> Callable[[Any], Any]:
+def _watching_loaders(make_iterators: Callable[[Any], Any]) -> Callable[[Any], Any]:
     @functools.wraps(make_iterators)
-    def note_and_make(combined: Any) -> Any:
+    def watch_and_make(combined: Any) -> Any:
+        loaders = combined.flattened
         for call in list(_calls.values()):
-            if call.plain.loop._combined_loader is combined:
-                call.plain.note_starts(with_workers=True)
-        return make_iterators(combined)
+            if loaders_of(call.notes.trainer.fit_loop) is loaders:
+                combined._flattened = call.notes.watched_loaders()
+        try:
+            return make_iterators(combined)
+        finally:
+            combined._flattened = loaders
 
-    return note_and_make
+    return watch_and_make
 
 
 class _FitCall:
@@ -207,34 +223,51 @@ class _FitCall:
     Attributes:
         loaded: our part of the checkpoint from which it resumes, until that is restored.
         to_save: our part of the preemption's checkpoint.
+        load: reads the checkpoint into the module and the callbacks.
+        is_training: whether the loops run, so that a regular checkpoint gets our part too.
     """
+
+    load: Callable[[], None]
 
     def __init__(self, trainer: Any, given: inspect.BoundArguments):
         self.ckpt_path = given.arguments.get("ckpt_path")
         self.weights_only = given.arguments.get("weights_only")
         self.ownership = lightning_resume.FitOwnership(trainer, self.ckpt_path, bool(_calls))
-        self.warnings: list[str] = []
+        self.is_training = False
         self.pace = EpochPace()
-        self.plain = PlainLoaders(trainer.fit_loop)
+        self.notes = FitNotes(trainer)
         self.loaded: lightning_state.FitState | None = None
         self.to_save: lightning_state.FitState | None = None
 
     def before_validation(self, trainer: Any, *_: Any) -> None:
         """Lightning has no later hook before it calls `val_dataloader`, nor tells if it will."""
-        lightning_state.note_reload(trainer, self.plain, "val_dataloader")
+        self.notes.note_reload(VALIDATION_DATA)
 
     def add_state(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
         if self.to_save and self.to_save["step"] == trainer.global_step:
             checkpoint[CHECKPOINT_KEY] = self.to_save
+        # After an error, the other ranks may not come to gather the state.
+        elif self.is_training and not sys.exception() and (hook := saving_hook(trainer)):
+            checkpoint[CHECKPOINT_KEY] = self.capture(hook != "on_train_epoch_end", hook)
+
+    def capture(self, within_epoch: bool, hook: str = "") -> lightning_state.FitState:
+        """Return our part of a checkpoint. Collective."""
+        pace = (self.pace.validation_s, self.pace.epoch_end_s)
+        return self.notes.capture(within_epoch, pace, hook)
 
     def take_state(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
         self.ownership.metrics = checkpoint.get(lightning_resume.METRICS_KEY, {})
-        if CHECKPOINT_KEY in checkpoint and lightning_state.is_supported(trainer):
+        state = checkpoint.get(CHECKPOINT_KEY)
+        # A program that names a regular checkpoint may mean to branch off, as with another seed.
+        is_meant = state and (lightning_resume.is_restart() or not state.get("hook"))
+        if is_meant and lightning_state.is_supported(trainer):
+            lightning_migration.migrate(checkpoint[CHECKPOINT_KEY])
             self.loaded = checkpoint[CHECKPOINT_KEY]
             self.pace.validation_s, self.pace.epoch_end_s = self.loaded["pace"]
         if self.loaded or self.ownership.is_chosen_by_record:
             for path in lightning_files.carry_best(trainer, checkpoint["callbacks"]):
-                self.warnings.append(lightning_warnings.LOST_BEST_WARNING.format(path=path))
+                if trainer.is_global_zero:
+                    backends.say(lightning_warnings.LOST_BEST_WARNING.format(path=path))
 
 
 class _Fit(WatchedTraining):
@@ -248,7 +281,6 @@ class _Fit(WatchedTraining):
         self._trainer = trainer
         self._call = call
         self._step = trainer.global_step
-        self._has_warned = False
         self._finishes_epoch = False
         self._submitit_signals = site_signals.submitit_handlers().keys()
         self._signal = _requeue_signal(trainer)
@@ -260,9 +292,11 @@ class _Fit(WatchedTraining):
         fit_loop = trainer.fit_loop
         if call.loaded and call.loaded["step"] != self._step:
             call.loaded = None  # a tuning callback has reset the loops
+        call.notes.attributes = ModuleAttributes(trainer)
+        call.notes.note_reload(TRAINING_DATA)
         if call.loaded:
-            fit_loop._combined_loader_states_to_load = []  # they are rank 0's
-            lightning_state.rewind_to_reload(trainer, call.plain, call.loaded, "train_dataloader")
+            call.notes.prepare(call.loaded)
+        self._call_after(fit_loop, "setup_data", lambda: call.notes.note_epoch_start(call.loaded))
         self._call_after(fit_loop, "on_run_start", self._before_epochs)
         self._call_after(fit_loop.epoch_loop, "on_run_start", self._before_batches)
         self._call_after(fit_loop.epoch_loop, "on_advance_end", self._after_batch)
@@ -273,24 +307,49 @@ class _Fit(WatchedTraining):
         self.callback(_after_method.pop, (id(loop), method))
 
     def _before_epochs(self) -> None:
-        self._restore(within_epoch=False)
-        lightning_state.note_reload(self._trainer, self._call.plain, "train_dataloader")
+        call = self._call
+        if call.loaded and not call.loaded["within_epoch"]:
+            call.notes.restore(call.loaded, has_position=True)
+            call.loaded = None
+        call.notes.note_reload(TRAINING_DATA)
+        call.is_training = self.handles_signals and lightning_state.is_supported(self._trainer)
 
     def _before_batches(self) -> None:
+        call = self._call
         for loader in loaders_of(self._trainer.fit_loop):
             if isinstance(loader, StatefulDataLoader):
                 loader.repeat_random_numbers(self._trainer.current_epoch)
-        self._restore(within_epoch=True)
-        if lightning_state.is_supported(self._trainer):
-            self._call.plain.note_starts(with_workers=False)
-        self._call.pace.lap()
+        for reason in lightning_warnings.unsaved_state(self._trainer):
+            self.resume_only_if_asked(reason)
+        state, call.loaded = call.loaded, None
+        if state:
+            self._resume_within_epoch(state)
+        else:
+            call.notes.attributes.after_hooks()
+        call.pace.lap()
 
-    def _restore(self, within_epoch: bool) -> None:
-        if self._call.loaded and self._call.loaded["within_epoch"] == within_epoch:
-            lightning_state.restore(self._trainer, self._call.plain, self._call.loaded)
-            if self.on_any_rank(self._call.plain.lost_position):
-                self.warn(lightning_warnings.LOST_POSITION_WARNING)
-            self._call.loaded = None
+    def _resume_within_epoch(self, state: lightning_state.FitState) -> None:
+        notes = self._call.notes
+        notes.repeat_epoch_start(self._call.load)
+        notes.repeated_epoch = state.get("repeated_epoch", -1)
+        has_position = not self.on_any_rank(not notes.replay(state))
+        if not has_position:
+            self._begin_epoch_again()
+        notes.restore(state, has_position)
+        if has_position:
+            notes.finish_step(state)
+
+    def _begin_epoch_again(self) -> None:
+        """Repeat samples rather than omit some. Raises: UsageError if the job could not end so."""
+        trainer, notes = self._trainer, self._call.notes
+        schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+        has_fixed_steps = any(hasattr(one, "total_steps") for one in schedulers)
+        if notes.repeated_epoch != trainer.current_epoch and not has_fixed_steps:
+            notes.repeated_epoch = trainer.current_epoch
+            trainer.fit_loop.epoch_loop.batch_progress.reset_on_run()
+            self.say(lightning_warnings.REPEATED_EPOCH_WARNING)
+        elif not continuation.is_asked_by_variable():
+            raise UsageError(lightning_warnings.LOST_POSITION_ERROR)
 
     def _after_batch(self) -> None:
         """Vote, unless the batch has only accumulated gradients, which no checkpoint holds."""
@@ -298,8 +357,6 @@ class _Fit(WatchedTraining):
         if self._trainer.global_step == self._step:
             return
         self._step = self._trainer.global_step
-        if not self._has_warned:
-            self._warn_of_set_up()
         self.vote()
         if not self.is_leaving or self._trainer.fit_loop.epoch_loop.done:
             return
@@ -315,19 +372,12 @@ class _Fit(WatchedTraining):
 
     def _after_epoch(self) -> None:
         self._call.pace.epoch_end_s = self._call.pace.lap()
-        self._warn_of_set_up()  # some metrics are logged only now
         fit_loop = self._trainer.fit_loop
         if self.is_leaving and not fit_loop.done:
             # Under max_steps, a resume would otherwise end the next epoch after one batch.
             fit_loop.epoch_loop.batch_progress.reset_on_run()
             self._save_and_leave(within_epoch=False)
-        lightning_state.note_reload(self._trainer, self._call.plain, "train_dataloader")
-
-    def _warn_of_set_up(self) -> None:
-        self._has_warned = True
-        found = lightning_warnings.about_training(self._trainer, self._call.plain)
-        for text in self._call.warnings + found:
-            self.warn(text)
+        self._call.notes.note_reload(TRAINING_DATA)
 
     def _lightning_requeues(self) -> bool:
         """Return whether the signal goes back to Lightning, since nothing else requeues.
@@ -342,8 +392,7 @@ class _Fit(WatchedTraining):
         call = self._call
         self.wait_for_gpu()
         if lightning_state.is_supported(self._trainer):
-            pace = (call.pace.validation_s, call.pace.epoch_end_s)
-            call.to_save = lightning_state.capture(self._trainer, call.plain, within_epoch, pace)
+            call.to_save = call.capture(within_epoch)
         if self._lightning_requeues():  # it saves, and has Slurm end and requeue the job
             self.is_leaving = False
             signals.forget_recorded()

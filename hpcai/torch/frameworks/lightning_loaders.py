@@ -1,38 +1,48 @@
-"""Resumes a plain DataLoader within an epoch, by skipping the indices of the finished batches.
+"""Resumes any loader within an epoch: by its state, or else by a replay of the finished batches.
 
-PyTorch's own samplers give an epoch's order again, if they get the epoch and the random state with
-which it began. No other sampler is touched, since it may have any state.
+A replay begins with the random states with which the order began. Of a DataLoader it needs only the
+indices, and loads nothing. A checksum shows whether it has met the same batches again.
 """
 
 from __future__ import annotations
 
+import array
 import contextlib
+import copy
 import itertools
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any, TypedDict
 
+import numpy as np
 import torch
 from torch.utils import data
+from torch.utils._pytree import tree_leaves
 
-from hpcai.run.tracked import generators
 from hpcai.torch.data import samplers
+from hpcai.torch.frameworks import lightning_generators
+from hpcai.torch.frameworks.lightning_generators import ByName, outer_sampler
+
+PYTORCH = data.DataLoader.__module__
+TORCHDATA = "torchdata.stateful_dataloader.stateful_dataloader"
 
 FIXED_SAMPLERS = (data.DistributedSampler, data.SequentialSampler, list, tuple, range)
-RANDOM_SAMPLERS = (data.RandomSampler, data.SubsetRandomSampler, data.WeightedRandomSampler)
 
-
-class OrderStart(TypedDict):
-    """A DistributedSampler's epoch and a random sampler's state, when they gave the first index."""
-
-    epoch: int | None
-    random_state: torch.Tensor | None
+CHECKED_VALUES = 64
+"""A checksum takes so many values of each array in a batch, since all would slow the training."""
 
 
 class Position(TypedDict):
-    """A loader's part of a checkpoint: the finished batches, and a checksum of their indices."""
+    """A loader's part of a checkpoint: the finished batches, and their checksum.
 
-    start: OrderStart
+    Attributes:
+        epoch: the sampler's attribute of that name, when the order began.
+        generators: their states before `iter` and before the first `next`. An order may be drawn at
+            either, and others draw in between.
+    """
+
+    epoch: int | None
+    generators: list[dict[str, str]]
     batches: int
     checksum: int
 
@@ -48,176 +58,156 @@ def is_stateful(loader: Any) -> bool:
     return hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict")
 
 
-def shuffling_generator(loader: Any) -> torch.Generator | None:
-    """Return the generator of a DataLoader's sampler, if that is one of RANDOM_SAMPLERS."""
-    sampler = samplers.unwrapped(_sampler_of(loader))
-    if not _iterates_as(sampler, *RANDOM_SAMPLERS):
-        return None
-    return getattr(sampler, "generator", None) or torch.default_generator
+def keeps_order(loader: Any) -> bool:
+    """Return whether a loader's state is enough to continue its epoch."""
+    if not any(cls.__module__ == TORCHDATA for cls in type(loader).__mro__):
+        return is_stateful(loader)
+    # torchdata skips the finished batches of whatever order a source without a state gives then.
+    source = order_source(loader)
+    is_of_torchdata = type(source).__module__ == samplers.TORCHDATA
+    return is_of_torchdata or is_stateful(source) or _iterates_as(source, *FIXED_SAMPLERS)
 
 
-def inner_sampler(loader: Any) -> Any:
-    """Return the sampler within a loader's batch sampler and Lightning's wrapper, or None."""
-    return samplers.unwrapped(_outer_sampler(loader))
+def order_source(loader: Any) -> Any:
+    """Return the data set, batch sampler or sampler that decides a DataLoader's order."""
+    if isinstance(loader.dataset, data.IterableDataset):
+        return loader.dataset
+    outer = loader._index_sampler
+    is_of_torchdata = type(outer).__module__ == samplers.TORCHDATA
+    only_cuts = is_of_torchdata or _iterates_as(outer, data.BatchSampler)
+    return outer_sampler(loader) if only_cuts else outer
 
 
-def has_unsaved_order(loader: Any) -> bool:
-    """Return whether the state of a loader such as torchdata's may lack the epoch's order.
-
-    PyTorch's random samplers have no state, and Lightning's wrapper hides that of any sampler.
-    """
-    sampler = inner_sampler(loader)
-    if sampler is _outer_sampler(loader):
-        return _iterates_as(sampler, *RANDOM_SAMPLERS) and not is_stateful(sampler)
-    return not _iterates_as(sampler, *FIXED_SAMPLERS)
-
-
-def _outer_sampler(loader: Any) -> Any:
-    own = getattr(loader, "sampler", None)
-    return getattr(getattr(loader, "batch_sampler", None), "sampler", own)
-
-
-class PlainLoaders:
-    """The loaders without a state of one `fit`, by their index among the training's loaders.
+class WatchedLoader:
+    """Stands for a training's loader in Lightning's iterator, and counts the batches.
 
     Attributes:
-        lost_position: whether the checkpoint had no position that fits one of them.
-        rewinds: by a hook such as "train_dataloader", a function that sets the global generators
-            as they were before Lightning reloaded the hook's loaders, of whatever class.
+        delivered: the batches of the running pass. A short loader makes several in an epoch.
+        state_before: the loader's state before its latest batch, if Lightning reads ahead.
     """
 
-    def __init__(self, loop: Any):
-        self.loop = loop
-        self.lost_position = False
-        self.rewinds: dict[str, Callable[[], None]] = {}
-        self._starts: dict[int, OrderStart] = {}
+    def __init__(self, loader: Any, named: ByName, loop: Any):
+        self.loader = loader
+        self.order = None if keeps_order(loader) else _Order(loader, named)
+        self.delivered = 0
+        self.state_before = None
+        self._loop = loop
 
-    def note_starts(self, with_workers: bool) -> None:
-        """Note how the orders begin: with workers before `iter`, otherwise before `next`."""
-        loaders = loaders_of(self.loop)
-        for index, loader in enumerate(loaders):
-            # A random order would depend on what the other loaders draw in between.
-            if not _has_known_order(loader) or (len(loaders) > 1 and shuffling_generator(loader)):
-                self._starts.pop(index, None)
-            elif bool(loader.num_workers) == with_workers:
-                has_resumed = not with_workers and self._iterator(index)._num_yielded
-                if not has_resumed:
-                    self._starts[index] = _start_of(loader)
+    def __len__(self) -> int:
+        return len(self.loader)
 
-    def resumable(self) -> dict[int, Any]:
-        """Return the loaders whose position is known. Each step must fetch just its own batch."""
-        fetcher = self.loop._data_fetcher
-        if type(fetcher).__name__ != "_PrefetchDataFetcher" or fetcher.length is None:
-            return {}
-        return {
-            index: one for index, one in enumerate(loaders_of(self.loop)) if index in self._starts
-        }
+    def __iter__(self) -> Iterator[Any]:
+        order = self.order
+        if order is None:
+            return self._counted(iter(self.loader))
+        if order.has_indices:
+            with _sampling_from(self.loader, order):
+                batches = iter(self.loader)
+        else:
+            batches = iter(order)
+        self.delivered = order.replayed
+        order.rest, order.replayed = None, 0
+        return self._counted(batches)
 
-    def positions(self) -> dict[int, Position]:
-        """Return the positions within the running epoch."""
-        found = {}
-        for index, loader in self.resumable().items():
-            start, batches = self._starts[index], self._iterator(index)._num_yielded
-            _, checksum = _skip(loader, start, batches)
-            found[index] = Position(start=start, batches=batches, checksum=checksum)
-        return found
+    def _counted(self, batches: Iterator[Any]) -> Iterator[Any]:
+        for batch in batches:
+            self.delivered += 1
+            yield batch
+            # Without a length, Lightning holds a batch that it has not trained on.
+            if self.order is None and self._loop._data_fetcher.length is None:
+                self.state_before = copy.deepcopy(self.loader.state_dict())
 
-    @contextlib.contextmanager
-    def resuming(self, positions: dict[int, Position]) -> Iterator[None]:
-        """Let the iterators that Lightning makes in this context begin at these positions."""
-        resumed = []
-        with contextlib.ExitStack() as stack:
-            for index, loader in enumerate(loaders_of(self.loop)):
-                if (position := positions.get(index)) and _has_known_order(loader):
-                    rest, checksum = _skip(loader, position["start"], position["batches"])
-                    if checksum == position["checksum"]:
-                        stack.enter_context(_loading_only(loader, rest))
-                        resumed.append(index)
-                self.lost_position |= index not in resumed and not is_stateful(loader)
-            yield
-        for index in resumed:  # for another preemption in this epoch
-            self._starts[index] = positions[index]["start"]
-            self._iterator(index)._num_yielded = positions[index]["batches"]
 
-    def _iterator(self, index: int) -> Any:
-        return self.loop._combined_loader._iterator.iterators[index]
+class _Order:
+    """A loader's indices or else its batches, with the notes that a replay needs.
+
+    Attributes:
+        rest: after a replay, what the next loop gets in place of a new pass.
+    """
+
+    def __init__(self, loader: Any, named: ByName):
+        self.has_indices = _loads_by_indices(loader)
+        self.rest: Iterator[Any] | None = None
+        self.replayed = 0
+        self._loader = loader
+        self._named = named
+        self._source = loader._index_sampler if self.has_indices else loader
+        self._sampler: Any = order_source(loader) if self.has_indices else None
+
+    def __len__(self) -> int:
+        return len(self._source)
+
+    def __iter__(self) -> Iterator[Any]:
+        return self.rest or self._begin([])
+
+    def position(self, batches: int) -> Position:
+        """Return the position after so many batches of the running pass."""
+        return Position(
+            epoch=self._epoch if isinstance(self._epoch, int) else None,
+            generators=[lightning_generators.encode(states) for states in self._starts],
+            batches=batches,
+            checksum=self._checksums[batches],
+        )
+
+    def replay(self, position: Position) -> bool:
+        """Go to a position, and return whether the batches before it are the same as they were."""
+        if position["epoch"] is not None:
+            with contextlib.suppress(AttributeError):  # of a property, or of another sampler
+                self._sampler.epoch = position["epoch"]
+        self.rest = self._begin(list(position["generators"]))
+        self.replayed = sum(1 for _ in itertools.islice(self.rest, position["batches"]))
+        return self._checksums[-1] == position["checksum"]
+
+    def _begin(self, saved: list[dict[str, str]]) -> Iterator[Any]:
+        self._epoch = getattr(self._sampler, "epoch", None)
+        self._starts: list[ByName] = []
+        self._checksums = array.array("I", [0])
+        if self.has_indices:  # the same indices mean other samples in another split
+            dataset = self._loader.dataset
+            subset = dataset.indices if type(dataset) is data.Subset else None
+            with contextlib.suppress(TypeError, NotImplementedError):  # it may have no length
+                self._checksums[0] = zlib.crc32(f"{len(self._sampler)}{subset!r}".encode())
+        self._note_generators(saved)
+        return self._checked(iter(self._source), saved)
+
+    def _note_generators(self, saved: list[dict[str, str]]) -> None:
+        if saved:
+            lightning_generators.decode_into(self._named, saved.pop(0))
+        self._starts.append(lightning_generators.states_of(self._named))
+
+    def _checked(self, items: Iterator[Any], saved: list[dict[str, str]]) -> Iterator[Any]:
+        self._note_generators(saved)
+        for item in items:
+            values = item if self.has_indices else list(map(_first_values, tree_leaves(item)))
+            self._checksums.append(zlib.crc32(repr(values).encode(), self._checksums[-1]))
+            yield item
+
+
+def _first_values(leaf: Any) -> Any:
+    """Return what a checksum takes of a batch's part. An object's repr may hold its address."""
+    if isinstance(leaf, np.ndarray | torch.Tensor):
+        with contextlib.suppress(RuntimeError):  # of sparse and nested tensors
+            return leaf.reshape(-1)[:CHECKED_VALUES].tolist()
+    return leaf if isinstance(leaf, int | float | str) else None
 
 
 def _iterates_as(value: Any, *classes: Any) -> bool:
     return any(getattr(type(value), "__iter__", None) is cls.__iter__ for cls in classes)
 
 
-def _sampler_of(loader: Any) -> Any:
-    """Return what decides a DataLoader's order; None if it has a loop of its own."""
-    members = ("__iter__", "_get_iterator", "_index_sampler")
-    if any(
-        getattr(type(loader), one, None) is not getattr(data.DataLoader, one) for one in members
-    ):
-        return None
-    outer = loader._index_sampler
-    return outer.sampler if _iterates_as(outer, data.BatchSampler) else outer
-
-
-def _has_known_order(loader: Any) -> bool:
-    if is_stateful(loader) or not getattr(loader, "in_order", True):
+def _loads_by_indices(loader: Any) -> bool:
+    """Return whether a loader gives just the batches of its sampler's indices, in their order."""
+    cls = type(loader)
+    if getattr(cls, "_index_sampler", None) is not data.DataLoader._index_sampler:
         return False
-    sampler = samplers.unwrapped(_sampler_of(loader))
-    if sampler is not _sampler_of(loader) and loader.batch_sampler is None:
-        return False  # Lightning's wrapper then draws at each `iter`, and not at the first index
-    if _iterates_as(sampler, data.RandomSampler) and getattr(sampler, "generator", None):
-        # Otherwise it draws throughout the epoch, from a generator that others may use too.
-        return not sampler.replacement and len(sampler) <= len(sampler.data_source)
-    return _iterates_as(sampler, *FIXED_SAMPLERS, *RANDOM_SAMPLERS)
-
-
-def _start_of(loader: Any) -> OrderStart:
-    sampler = _sampler_of(loader)
-    epoch = int(sampler.epoch) if isinstance(sampler, data.DistributedSampler) else None
-    generator = shuffling_generator(loader)
-    if generator is None:
-        return OrderStart(epoch=epoch, random_state=None)
-    copy = torch.Generator(generator.device).set_state(generator.get_state())
-    starts_workers = loader.num_workers and loader._iterator is None
-    if starts_workers and generator is (loader.generator or torch.default_generator):
-        # The DataLoader first draws its workers' seed.
-        torch.empty((), dtype=torch.int64, device=copy.device).random_(generator=copy)
-    return OrderStart(epoch=epoch, random_state=copy.get_state())
-
-
-def _skip(loader: Any, start: OrderStart, batches: int) -> tuple[Iterator[Any], int]:
-    """Return an epoch's indices after so many batches, and a checksum of the skipped ones."""
-    sampler, generator = _sampler_of(loader), shuffling_generator(loader)
-    with contextlib.ExitStack() as stack:
-        stack.callback(generators.keep([generator]))
-        if generator and start["random_state"] is not None:
-            generator.set_state(start["random_state"].cpu())
-        if isinstance(sampler, data.DistributedSampler) and start["epoch"] is not None:
-            stack.callback(setattr, sampler, "epoch", sampler.epoch)
-            sampler.epoch = start["epoch"]
-        rest = iter(loader._index_sampler)
-        subset = loader.dataset.indices if type(loader.dataset) is data.Subset else None
-        checksum = 0
-        for part in itertools.chain([len(sampler), subset], itertools.islice(rest, batches)):
-            checksum = zlib.crc32(repr(part).encode(), checksum)
-    return rest, checksum
-
-
-class _RestOfEpoch:
-    """Stands for a sampler. It has the whole epoch's length, by which Lightning ends the epoch."""
-
-    def __init__(self, indices: Iterator[Any], length: int):
-        self._indices = indices
-        self._length = length
-
-    def __iter__(self) -> Iterator[Any]:
-        return self._indices
-
-    def __len__(self) -> int:
-        return self._length
+    if not {cls.__iter__.__module__, cls._get_iterator.__module__} <= {PYTORCH, TORCHDATA}:
+        return False
+    is_in_order = getattr(loader, "in_order", True)
+    return is_in_order and not isinstance(loader.dataset, data.IterableDataset)
 
 
 @contextlib.contextmanager
-def _loading_only(loader: Any, indices: Iterator[Any]) -> Iterator[None]:
+def _sampling_from(loader: Any, order: _Order) -> Iterator[None]:
     """Give these indices to the iterator that is made in this context."""
 
     def use(sampler: Any) -> None:
@@ -227,7 +217,7 @@ def _loading_only(loader: Any, indices: Iterator[Any]) -> Iterator[None]:
             loader._iterator._index_sampler = sampler
 
     original = loader._index_sampler
-    use(_RestOfEpoch(indices, len(original)))
+    use(order)
     try:
         yield
     finally:

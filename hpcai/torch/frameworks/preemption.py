@@ -153,7 +153,6 @@ class WatchedTraining(contextlib.ExitStack):
         self._is_root = ranks == 1 or dist.get_rank() == 0
         self._job_file = environment.value_of("JOB_FILE")
         self.handles_signals = False
-        self._warned: set[str] = set()
 
     def answer_signals(self, replaces_handler: bool = False, number: int = signal.SIGUSR1) -> None:
         """Take the signals, unless the program has a handler of `number` to keep. Collective."""
@@ -257,9 +256,3 @@ class WatchedTraining(contextlib.ExitStack):
         self.is_whole = False
         if self.handles_signals:
             self._requeue.resume_only_if_asked(reason)
-
-    def warn(self, text: str) -> None:
-        """Warn once of what a resume will change, if hpcai answers the signals. On rank 0."""
-        if self.handles_signals and text not in self._warned:
-            self._warned.add(text)
-            self.say(f"warning: {text}")

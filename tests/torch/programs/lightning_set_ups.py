@@ -24,6 +24,7 @@ from unittest import mock
 import lightning
 import numpy as np
 import torch
+import torchmetrics
 from lightning.pytorch import callbacks, loggers, plugins
 from lightning.pytorch.plugins.environments import SLURMEnvironment
 from lightning.pytorch.trainer.connectors import signal_connector
@@ -32,7 +33,9 @@ from torch.utils import data
 from torchdata import stateful_dataloader as torchdata
 
 import hpcai.data
+from hpcai.errors import UsageError
 from hpcai.run.queue import signals
+from hpcai.run.queue.requeue import RequeueGuard
 from hpcai.torch.backend import backends
 from hpcai.torch.data import StatefulDataLoader
 from hpcai.torch.frameworks.preemption import WatchedTraining
@@ -80,6 +83,44 @@ class OwnBatches(data.BatchSampler):
         return iter(random.sample(list(super().__iter__()), len(self)))
 
 
+class CountsEpochs(data.Sampler):
+    """Has a generator of its own, and draws throughout the epoch."""
+
+    def __init__(self):
+        self.epoch, self.generator = 0, np.random.default_rng(0)
+
+    def __len__(self):
+        return 2 * BATCHES
+
+    def __iter__(self):
+        self.epoch += 1
+        return (self.generator.integers(self.epoch + 2) for _ in range(len(self)))
+
+
+class ShufflesInPlace(CountsEpochs):
+    """Its order depends on all earlier epochs."""
+
+    def __init__(self):
+        self.order = list(range(len(self)))
+
+    def __iter__(self):
+        random.shuffle(self.order)
+        return iter(self.order)
+
+
+class WithState(Augmented):
+    def state_dict(self):
+        return {}
+
+    def load_state_dict(self, state):
+        pass
+
+
+class OwnLoop(data.DataLoader):
+    def __iter__(self):
+        return (batch + 1 for batch in super().__iter__())
+
+
 class GraphLoader(data.DataLoader):
     """As PyTorch Geometric's."""
 
@@ -91,6 +132,27 @@ class GraphLoader(data.DataLoader):
 class Stream(data.IterableDataset):
     def __iter__(self):
         return iter(torch.arange(8.0 * BATCHES).reshape(-1, 4) + RANK)
+
+
+class ShuffledStream(Stream):
+    def __iter__(self):
+        return iter(random.sample(list(super().__iter__()), 2 * BATCHES))
+
+
+class StatefulStream(data.IterableDataset):
+    start = done = 0
+
+    def __iter__(self):
+        self.done, self.start = self.start, 0
+        while self.done < 2 * BATCHES:
+            self.done += 1
+            yield torch.full((4,), float(self.done))
+
+    def state_dict(self):
+        return {"done": self.done}
+
+    def load_state_dict(self, state):
+        self.start = state["done"]
 
 
 class SizedStream(Stream):
@@ -163,6 +225,20 @@ class DataWithGenerator(DrawingData):
         return data.DataLoader(numbers() + self.generator.random(), 2)
 
 
+class NextShard(lightning.LightningDataModule):
+    shard = 0
+
+    def train_dataloader(self):
+        self.shard += 1
+        return data.DataLoader(numbers() + self.shard, 2)
+
+    def state_dict(self):
+        return {"shard": self.shard}
+
+    def load_state_dict(self, state):
+        self.shard = state["shard"]
+
+
 def drawn_by_epoch(model):
     generator = np.random.default_rng(model.trainer.current_epoch)
     return data.DataLoader(numbers() + generator.random(), 2)
@@ -209,6 +285,8 @@ class Model(lightning.LightningModule):
 
     def training_step(self, batch):
         x = torch.cat(list(batch.values())) if isinstance(batch, dict) else batch
+        if self.global_step + 1 == self.signal_step and self.set_up.crashes:
+            sys.exit()
         if self.global_step + 1 == self.signal_step and RANK == RANKS - 1:
             signal.raise_signal(self.signal_number)
         rate = self.trainer.optimizers[0].param_groups[0]["lr"]
@@ -249,6 +327,68 @@ class ByHand(Model):
 class SetsAtEpochStart(Model):
     def on_train_epoch_start(self):
         self.net[1].p = 0.2 * self.current_epoch
+
+
+class ActsAtEpochStart(SetsAtEpochStart):
+    """Its hook must not act twice, and assigns values that a later call would not give."""
+
+    def on_train_epoch_start(self):
+        super().on_train_epoch_start()
+        self.trainer.optimizers[0].param_groups[0]["lr"] *= 0.9
+        self.net[0].weight.data.mul_(0.5)
+        self.anchor = self.net[2].bias.detach().clone()
+        self.noise = np.random.rand(1)  # noqa: NPY002
+        self.losses = []
+
+    def training_step(self, batch):
+        loss = super().training_step(batch) + (self.net[2].bias - self.anchor).square().sum()
+        self.losses.append(loss.detach())
+        return loss * self.noise.item()
+
+    def on_train_epoch_end(self):
+        self.note("losses", self.current_epoch, torch.stack(self.losses).tolist())
+
+
+class Unfreezes(callbacks.BaseFinetuning):
+    def freeze_before_training(self, model):
+        self.freeze(model.net[0])
+
+    def finetune_function(self, model, epoch, optimizer):
+        if epoch == 1:
+            self.unfreeze_and_add_param_group(model.net[0], optimizer)
+
+
+class Finetuned(Model):
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.net[2].parameters(), 0.05)
+
+
+class SumsOverEpochs(Model):
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self.errors = torchmetrics.MetricCollection(
+            {"mse": torchmetrics.MeanSquaredError(), "rmse": torchmetrics.MeanSquaredError(False)}
+        )
+        self.seen = torchmetrics.CatMetric()
+        self.validated = torchmetrics.SumMetric()
+
+    def training_step(self, batch, index):
+        self.errors.update(batch[:, 0], batch[:, 1])
+        self.log_dict(self.errors, on_step=False, on_epoch=True)
+        self.seen.update(batch[:, 0])
+        if index == 0:
+            self.log("first", batch.sum(), on_step=False, on_epoch=True, reduce_fx="max")
+        return super().training_step(batch)
+
+    def validation_step(self, x):
+        super().validation_step(x)
+        self.validated.update(1)
+        self.log("validated", self.validated)
+
+    def on_train_epoch_end(self):
+        sums = {name: value.item() for name, value in self.trainer.callback_metrics.items()}
+        self.note("sums", sorted(sums.items()), self.seen.compute().tolist())
+        self.seen.reset()
 
 
 class SetsAtBatchStart(Model):
@@ -293,6 +433,7 @@ class SetUp:
     """By default the manual's. `seconds` stands for the time that a job's signal leaves.
 
     `steps` are those of the signals, by default all. With `twice` the next step gets one too.
+    One that `crashes` ends there without a signal, and resumes from a regular checkpoint.
     """
 
     model: type = Model
@@ -306,6 +447,7 @@ class SetUp:
     steps: tuple = ()
     twice: bool = False
     datamodule: object = None
+    crashes: bool = False
 
 
 def set_ups(folder):
@@ -318,7 +460,43 @@ def set_ups(folder):
     reloads = {"reload_dataloaders_every_n_epochs": 1}
     # The second signal comes in the same epoch, at its end, or in the epoch after the first's.
     reloading = functools.partial(SetUp, trainer=reloads, steps=(1, 3, 4, 5, 6), twice=True)
+    crashing = functools.partial(SetUp, crashes=True, steps=(4, 5, 6, 7), scheduler=plateau())
+    shuffled = plain(samples, 2, shuffle=True)
+    each_step = {"every_n_train_steps": 1}
     return {
+        "acting_hook": few(ActsAtEpochStart, steps=(4, 6), twice=True),
+        "unfreezing": SetUp(Finetuned, callback=Unfreezes(), steps=(3, 4, 6, 7), twice=True),
+        "sums": few(SumsOverEpochs, scheduler=plateau("loss"), steps=(4,), twice=True),
+        "crash_after_step": crashing(SumsOverEpochs, shuffled, saving=each_step),
+        "crash_with_hook": crashing(
+            ActsAtEpochStart, lambda _: StatefulDataLoader(samples, 2, True), saving=each_step
+        ),
+        "crash_after_epoch": crashing(SumsOverEpochs, shuffled),
+        "crash_after_validation": crashing(
+            SumsOverEpochs, shuffled, trainer={"val_check_interval": 1}
+        ),
+        "own_sampler": few(
+            loader=plain(samples, 2, sampler=CountsEpochs()), steps=(1, 4), twice=True
+        ),
+        "own_loop": few(loader=lambda _: OwnLoop(numbers(), 2, shuffle=True), twice=True),
+        "plain_stream": few(loader=plain(ShuffledStream(), 2), twice=True),
+        "stream_in_workers": few(loader=plain(ShuffledStream(), 2, num_workers=1)),
+        "stateful_stream": few(
+            loader=lambda _: torchdata.StatefulDataLoader(StatefulStream(), 2), twice=True
+        ),
+        "next_shard": reloading(datamodule=NextShard()),
+        "shuffled_in_place": SetUp(loader=plain(samples, 2, sampler=ShufflesInPlace()), steps=(4,)),
+        "other_order_in_one_cycle": SetUp(
+            loader=plain(samples, 2, sampler=ShufflesInPlace()),
+            scheduler=one_cycle,
+            steps=(4,),
+            twice=True,
+        ),
+        "ours_with_other_batch_size": SetUp(
+            loader=lambda _: StatefulDataLoader(Augmented(6), 1 if phase == "preempt" else 4),
+            steps=(4,),
+        ),
+        "state_of_data": few(loader=plain(WithState(), 2), steps=(1,)),
         "injected": few(
             loader=lambda model: data.DataLoader(Counted(model.note), 2, shuffle=True), twice=True
         ),
@@ -386,13 +564,6 @@ def set_ups(folder):
         "two_shuffled": few(
             loader=lambda _: {key: data.DataLoader(samples, 2, True) for key in "ab"}
         ),
-        "own_batches_with_time": few(
-            loader=plain(samples, batch_sampler=OwnBatches(indices, 2, False)), seconds=math.inf
-        ),
-        "two_shuffled_with_time": few(
-            loader=lambda _: {key: data.DataLoader(samples, 2, True) for key in "ab"},
-            seconds=math.inf,
-        ),
         "listed": few(loader=plain(samples, 2, sampler=list(reversed(indices)))),
         "torchdata_fixed_samples": few(
             loader=lambda _: torchdata.StatefulDataLoader(
@@ -401,10 +572,6 @@ def set_ups(folder):
         ),
         "torchdata_wrapped": few(
             loader=lambda _: torchdata.StatefulDataLoader(samples, batch_size=2, shuffle=True)
-        ),
-        "torchdata_wrapped_with_time": few(
-            loader=lambda _: torchdata.StatefulDataLoader(samples, batch_size=2, shuffle=True),
-            seconds=math.inf,
         ),
         "torchdata_weighted": few(
             loader=lambda _: torchdata.StatefulDataLoader(
@@ -579,6 +746,7 @@ def fit(folder, signal_step=0):
     with (
         mock.patch.object(backends, "say", say),
         mock.patch.object(WatchedTraining, "has_time_for", lambda _, need: need < set_up.seconds),
+        mock.patch.object(RequeueGuard, "_warn", lambda _, text: say(f"warning: {text}")),
         contextlib.suppress(SystemExit),
     ):
         if set_up.model is BestInTheMiddle:
@@ -608,8 +776,12 @@ if __name__ == "__main__":
             for step in chosen.steps or range(1, last_step + 1):
                 fit(row / str(step), step)
                 if chosen.twice:
-                    fit(row / str(step), step + 1)
+                    try:
+                        fit(row / str(step), step + 1)
+                    except UsageError as error:
+                        (row / "refusal").write_text(str(error))
         else:
-            for cell in sorted(row.iterdir()):
+            os.environ["HPCAI_RESUME"] = "auto"
+            for cell in sorted(row.glob("[0-9]*")):
                 if "weights" not in (cell / f"{RANK}.trace").read_text():
                     fit(cell)
