@@ -91,8 +91,8 @@ def test_chemprop(slurm, tmp_path: Path, output: str) -> None:
     line = f"--ranks-per-node=2 -- hpcai torch {chemprop.COMMAND} {output} --epochs 400 --devices 2"
     job = QueuedProgram(slurm, python, line.split(), folder, variables)
     for times in range(1, REQUEUES + 1):
-        # hpcai warns of chemprop's sampler after the first step.
-        requeue(job, times, lambda: job.log().count("has no state_dict") == times)  # noqa: B023
+        # Lightning prints the model's summary just before the first step.
+        requeue(job, times, lambda: job.log().count("Total params") == times)  # noqa: B023
     log = job.completes()
     saved = re.findall(r"preempted: saved \S+ after step (\d+)", log)
     print("saved and resumed after the steps", saved)

@@ -131,7 +131,7 @@ class ModuleAttributes:
 
 
 def _sums_of(metric: Any) -> Any:
-    """Return copies, since a collection's metrics share tensors, but at first not after a resume."""
+    """Return copies, or a restored collection would add each batch twice to shared tensors."""
     sums = {name: getattr(metric, name) for name in (*metric._defaults, "_update_count")}
     return tree_map_only(torch.Tensor, lambda one: one.detach().clone(), sums)
 
