@@ -340,6 +340,17 @@ def test_a_fresh_start_moves_only_an_unfinished_training_aside(tmp_path, max_ste
     assert len(list(tmp_path.glob("checkpoint-*" if stays else "_unfinished-1/*"))) == 2
 
 
+def test_a_checkpoint_of_an_epoch_s_last_step_is_followed_by_the_epoch_s_end(tmp_path):
+    name = "leave_before_epoch_end"
+    for phase, restarts in ("preempt", "0"), ("resume", "1"):
+        code, _, err = launch(2, tmp_path, phase, name, HPCAI_RESTARTS=restarts)
+        assert code == 0, err
+    assert notes(tmp_path / name, 3, "crash") == [3]
+    for kind in "evaluated", "rate":
+        assert notes(tmp_path / name, 3, kind) == notes(tmp_path / name, 0, kind)
+    assert notes(tmp_path / name, 3, "shrunk") == [3, 6]
+
+
 @pytest.mark.parametrize(
     "name, ranks_before, words",
     [

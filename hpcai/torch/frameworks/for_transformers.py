@@ -194,8 +194,8 @@ class PreemptionCallback(TrainerCallback):
         self._unsaved = trainer_resume.unsaved_state(self._trainer)
         if args.ignore_data_skip or not getattr(loader, "in_order", True):
             self._training.resume_only_if_asked(UNKNOWN_POSITION_REASON)
-        if self._epochs.resumed:  # early stopping would count one more evaluation
-            self._change(args, eval_on_start=False)
+        if self._epochs.resumed:  # early stopping would count an evaluation that is not due
+            self._change(args, eval_on_start=self._epochs.end_saved_epoch(args, state, control))
         if step:
             _set_epoch(loader, int(state.epoch))
 

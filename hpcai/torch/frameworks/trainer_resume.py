@@ -56,7 +56,7 @@ class EpochCallback(TrainerCallback):
             trainer.num_examples(loader) if transformers.trainer_utils.has_length(loader) else 0
         )
         sizes = (trainer.get_total_train_batch_size(args), samples)
-        self.notes: dict[str, Any] = {"sizes": sizes, "is_preempted": False}
+        self.notes: dict[str, Any] = {"sizes": sizes, "is_preempted": False, "ended_at": 0}
         self.resumed = saved = _read(checkpoint, args.process_index)
         if not saved:
             return
@@ -107,12 +107,24 @@ class EpochCallback(TrainerCallback):
                 trainer._load_optimizer_and_scheduler(self._checkpoint)
         self.resumed = None
 
-    def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+    def on_epoch_end(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
+        """Note that the hooks have run, for a checkpoint of this step."""
+        self.notes["ended_at"] = state.global_step
+
+    def end_saved_epoch(self, args: Any, state: Any, control: Any) -> bool:
+        """Run `on_epoch_end`, if the checkpoint lies just before it. Return whether to evaluate.
+
+        Trainer would go from a checkpoint of an epoch's last step straight to the next epoch.
+        """
+        if self.resumed and state.epoch % 1 == 0 and self.resumed["ended_at"] != state.global_step:
+            self._trainer.callback_handler.on_epoch_end(args, state, control)
+        return bool(control.should_evaluate)
+
+    def on_save(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
         """Add this rank's file to the checkpoint."""
         if state.epoch % 1 == 0:  # a resume begins the next epoch
             self._note_order()
         self.notes["is_model_only"] = args.save_only_model
-        self.notes["has_finished"] = control.should_training_stop
         folder = Path(args.output_dir, f"checkpoint-{state.global_step}")
         if folder.is_dir():  # a trial of a search has its own
             torch.save(self.notes, folder / EPOCH_FILE.format(args.process_index))
@@ -138,8 +150,9 @@ def _read(checkpoint: str, rank: int) -> dict[str, Any] | None:
     # A rank that is new, or was killed before it wrote, must act as the others do.
     for path in filter(is_readable, [own, *own.parent.glob(EPOCH_FILE.format("*"))]):
         saved = torch.load(path, weights_only=True)
-        is_interrupted = saved["is_preempted"] or batch_job().restarts or is_asked_by_variable()
-        return saved if is_interrupted and not saved["has_finished"] else None
+        if saved["is_preempted"] or batch_job().restarts or is_asked_by_variable():
+            return saved
+        break
     return None
 
 

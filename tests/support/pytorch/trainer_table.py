@@ -34,6 +34,7 @@ TABLE = {
     "exported": None,
     "teacher": None,
     "on_epoch_begin": None,
+    "on_epoch_end": None,
     "freezing": None,
     "group_by_length": None,
     "evaluated_groups": None,

@@ -133,6 +133,15 @@ class Shrink(transformers.TrainerCallback):
         optimizer.param_groups[0]["weight_decay"] += 0.1
 
 
+class LateShrink(transformers.TrainerCallback):
+    def on_epoch_end(self, args, state, control, model, **_):
+        model[2].weight.data *= 0.9
+        note("shrunk", state.global_step)
+
+    def on_evaluate(self, args, state, control, **_):
+        note("evaluated", state.global_step)
+
+
 class Freeze(transformers.TrainerCallback):
     """Sets what no checkpoint holds, so a resume must call it again, and with the same epoch."""
 
@@ -349,6 +358,8 @@ def setups():
         "mixed_batch_samplers": with_batch_sampler(MixedBatches),
         "wrapped_batch_sampler": with_batch_sampler(WrappedBatches),
         "crash": {"trainer": Crash, "callbacks": [Average()], "save_steps": 2},
+        "on_epoch_end": by_epoch | {"callbacks": [LateShrink()]},
+        "leave_before_epoch_end": by_epoch | {"callbacks": [LateShrink(), Leave()]},
         "model_only_crash": {"callbacks": [Leave()], "save_only_model": True},
         "leave": {"callbacks": [Average(), Leave()], "save_total_limit": 1},
         "ignore_data_skip": {"ignore_data_skip": True},
