@@ -162,7 +162,8 @@ class TrainerFolder:
         self.end_writing()
         if self._args.should_save and not self.is_finished:
             with contextlib.suppress(OSError):
-                self._remove_markers(is_whole)  # of earlier starts
+                # Those of earlier starts, whose checkpoint `save_total_limit` may have deleted.
+                self._remove_markers(lambda path: not path.exists() or is_whole(path))
         if self._owner is not None:
             if has_final_state:
                 self._owner.finish(state.global_step)
