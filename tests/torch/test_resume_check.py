@@ -205,6 +205,28 @@ def test_a_real_run_in_the_same_directory_keeps_its_files(launch, tmp_path, savi
     assert contents(tmp_path) == before
 
 
+@pytest.mark.parametrize(
+    ("name", "module"), [("lightning", "lightning"), ("trainer", "transformers.trainer")]
+)
+def test_a_framework_resumes_unasked_and_never_from_a_real_run(tmp_path, name, module):
+    pytest.importorskip(module.partition(".")[0])
+    with forked_ranks.serving(module, "torch._dynamo") as socket:
+
+        def launch(words, *options, **variables):
+            program = [PROGRAMS / "checked_frameworks.py", words]
+            return forked_ranks.start(socket, 1, program, tmp_path, *options, **variables)
+
+        codes, said = check(launch, name)
+        assert said.startswith("exact: it resumed after step 5, and again after step 15"), said
+        assert not contents(tmp_path)
+
+        assert launch(name, SLURM_JOB_ID="7")[0] == 0
+        before = contents(tmp_path)
+        codes, said = check(launch, name, HPCAI_RESUME="auto")
+        assert codes[-1] in (0, 2), said
+        assert contents(tmp_path) == before
+
+
 def test_a_real_run_between_the_starts_neither_sees_the_check_nor_is_harmed(launch, tmp_path):
     assert launch("periodic", "--check-resume")[0] == REQUEUE
     assert [path.name[:12] for path in tmp_path.iterdir()] == ["hpcai-check-"]
