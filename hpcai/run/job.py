@@ -352,13 +352,6 @@ class Job:
             if failure:  # it was reported already, and older checkpoints remain
                 preempted = signals.check(self.summed_votes, self.step, written=False) or preempted
             self.report_checkpoint()
-            # The signal came from --check-resume, which trains on to have steps to compare with.
-            if signals.end_rehearsal():
-                # Both are cleared, or the next step or a second call for this one would stop again.
-                self.votes[signals.LEAVE] = 0
-                self.summed_votes = [*self.summed_votes]
-                self.summed_votes[signals.LEAVE] = 0
-                return
             # The exit handler needs these to print one line, and to tell whether all ranks of the
             # job leave or only this run's.
             preempted.run_rank = self.comm.rank

@@ -68,9 +68,6 @@ _unanswered = set[int]()
 _received = set[int]()
 """The signals that this rank has got, for the message of Preempted. Votes do not name them."""
 
-rehearsals = list[Callable[[], None]]()
-"""Not empty after a signal of `hpcai torch --check-resume`: what it does when the run has saved."""
-
 RUN_ANSWERS = f"hpcai saves a checkpoint, and exits with {REQUEUE}"
 
 _recorders = list[tuple[Sequence[int], str]]()
@@ -187,25 +184,9 @@ def has_received(numbers: Iterable[int]) -> bool:
 
 
 def forget_recorded() -> None:
-    """Drop the recorded signals, which have been answered.
-
-    They would otherwise stop the training again, as after the rehearsal of --check-resume.
-    """
+    """Drop the recorded signals, which have been answered, lest they stop the training again."""
     _early.clear()
     _received.clear()
-
-
-def end_rehearsal() -> bool:
-    """Return whether the run goes on after the checkpoint of a signal. Collective if it does.
-
-    A *rehearsal* is the preemption that --check-resume stages. The training then goes on, to give
-    the steps with which the resumed start is compared.
-    """
-    if not rehearsals:
-        return False
-    forget_recorded()
-    rehearsals.pop()()
-    return True
 
 
 def is_only_recorded(number: int) -> bool:

@@ -385,7 +385,7 @@ class _Fit(WatchedTraining):
         Collective.
         """
         is_of_submitit = self.on_any_rank(signals.has_received(self._submitit_signals))
-        has_other = environment.value_of("JOB_FILE") or is_of_submitit or signals.rehearsals
+        has_other = environment.value_of("JOB_FILE") or is_of_submitit
         return _is_of_lightning(self._handler) and not has_other
 
     def _save_and_leave(self, within_epoch: bool) -> None:

@@ -241,7 +241,6 @@ class PreemptionCallback(TrainerCallback):
         self._folder.end_writing()
         if is_leaving:
             self._training.leave(step, str(self._folder.checkpoint(step)))
-            self._has_asked = self._is_extra = False
 
     def finish(self, output: Any = None) -> None:
         """End the record. In a batch job keep the final state, with what `train` has returned."""

@@ -16,7 +16,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -208,17 +208,13 @@ class WatchedTraining(contextlib.ExitStack):
         if self._device.type == "cuda":
             torch.cuda.synchronize(self._device)
 
-    def leave(self, step: int, checkpoint: str) -> None:
+    def leave(self, step: int, checkpoint: str) -> NoReturn:
         """Exit, once all ranks have written their part of this checkpoint. Collective.
 
         It raises SystemExit, since a program such as Hydra turns any Exception into exit code 1.
-        Only under --check-resume it returns, and the training goes on.
         """
         self.on_any_rank(True)  # as a barrier
         self._requeue.note_checkpoint(step, checkpoint)
-        if signals.end_rehearsal():
-            self.is_leaving = False
-            return
         if reason := self._requeue.stop():
             self.say(f"error: {reason}")
             sys.exit(UsageError.exit_code)
