@@ -79,11 +79,9 @@ ask() { # MODULE "VARIABLES" WORDS: give Python these variables, and take its an
 
 decide() { # EVENT: do what supervise.py answers. Return only to launch, with the further `words`
     local event=$1 action='' account='' state='' job_file=$HPCAI_JOB_FILE is_unanswered='' rank_signals=''
-    if [[ $event == end ]]; then
-        if [[ -n $job ]]; then await_account; fi
-        rank_signals=$(sort -u -- "$job_file.signals" 2>/dev/null)
-        shielded rm -f -- "$job_file".{ready,deadline,save,signals,relay}
-    fi
+    if [[ $event == end && -n $job ]]; then await_account; fi
+    rank_signals=$(sort -u -- "$job_file.signals" 2>/dev/null)
+    shielded rm -f -- "$job_file".{ready,deadline,save,signals,relay}
     local seconds_left=${ends_at:+$((ends_at - SECONDS))} seconds_used=$SECONDS
     words=()
     if ! ask supervise "event kind scheduler job first_job task log job_file restarts max_restarts
@@ -96,8 +94,8 @@ decide() { # EVENT: do what supervise.py answers. Return only to launch, with th
     case $action in
     launch) return ;;
     retry) shielded sleep "$pause_s" && return ;;
-    requeue)
-        if "${scheduler}_requeue"; then
+    requeue | resubmit)
+        if "$action"; then
             say "$reason; $requeued, it goes on from the newest checkpoint"
             exit "$requeued_code"
         fi
@@ -107,12 +105,12 @@ decide() { # EVENT: do what supervise.py answers. Return only to launch, with th
     exit "$code"
 }
 
-resubmit() { # FOLDER: submit this script as a new job, by the command in `words`
+resubmit() { # submit this script as a new job, by the command in `words`
     local copy
     copy=$(mktemp) || return
     # The new job is not an array, and waits for nothing.
     grep -a -v -E '^#(PBS +-(J|h|a|W *"?depend=)|SBATCH +"?(--(array|begin|dependency|hold)|-[bdH]))' "$0" >"$copy" &&
-        cd "$1" && retry "${words[@]}" "$copy" >"$copy.id" && next_job=$(tail -n 1 "$copy.id")
+        cd "${SLURM_SUBMIT_DIR:-$PBS_O_WORKDIR}" && retry "${words[@]}" "$copy" >"$copy.id" && next_job=$(tail -n 1 "$copy.id")
     rm -f "$copy" "$copy.id"
     if [[ -z $next_job ]]; then return 1; fi
     echo "$next_job" >"${log%.log}.status"
@@ -130,7 +128,7 @@ prepare() { # KIND COMMAND: set launch, the launcher with its options, and what 
     kind=$1
     shift
     unset child next_job problem code has_lost_node seconds_run ends_at answered_signals
-    unset plugins mpi_default tasks select has_gpu_nodes tells_when_ready stale_memory
+    unset plugins mpi_default tasks select has_gpu_nodes tells_when_ready stale_memory is_watched
     if [[ $kind != checkpoints ]]; then unset save_signal save_command; fi
     launch=() device=() relay=()
     restarts=0
@@ -308,10 +306,10 @@ run() { # KIND COMMAND; the job's Python runs one that begins with FILE.py or -m
     shift
     if [[ $1 == -m || $1 == *.py ]]; then set -- "${rank_python[@]}" "$@"; fi
     if [[ $kind == checkpoints ]]; then export HPCAI_CHECKPOINT_PATTERN=$checkpoints; fi
-    shielded rm -f -- "$HPCAI_JOB_FILE".{ready,deadline}
     decide begin
+    if [[ -n $job && $scheduler:$kind =~ slurm:(program|checkpoints) ]]; then is_watched=1 && slurm_note_signals; fi
     while [[ -z $signals ]]; do
-        if [[ -n $save_signal || ($scheduler == slurm && $kind =~ program|checkpoints) ]]; then
+        if [[ -n $save_signal$is_watched ]]; then
             write_relay || [[ -z $save_signal ]] || refuse 1 "nothing can be written to $log_dir; make room"
         fi
         run_ranks "$@" "${device[@]}" "${words[@]}"

@@ -1,10 +1,9 @@
-# shellcheck shell=bash disable=SC2034,SC2154 # it shares its variables with job.sh
+# shellcheck shell=bash disable=SC2016,SC2034,SC2154 # it shares its variables with job.sh
 #
 # The schedulers' commands within a job, for job.sh. Each scheduler has these functions:
 #   begin            set job, restarts, log, ends_at (a value of SECONDS), and facts for plan.py
 #   account          set state and account to what the scheduler says of the job, and submitter; or fail
 #   seconds_left     print the time until it will end the running job, if that is known
-#   requeue          ask for another allocation; set requeued (words for the log), requeued_code
 #   on_nodes         SECONDS COMMAND: run it once on each node, if the scheduler can
 #   reaches_nodes    whether all nodes of the job are alive
 
@@ -45,13 +44,8 @@ slurm_seconds_left() {
     if [[ $ends =~ ^[1-9][0-9]{0,11}$ ]]; then echo $((ends - $(date +%s))); fi
 }
 
-slurm_requeue() {
-    if [[ -n $resubmits ]]; then
-        resubmit "$SLURM_SUBMIT_DIR"
-        return
-    fi
-    requeued=requeued
-    requeued_code=0
+requeue() { # this job of Slurm; PBS's qrerun is for operators, so there a job calls `resubmit`
+    requeued=requeued requeued_code=0
     retry scontrol requeue "$job" || return
     # Backfilling has lowered the limit for good. A user may raise it only while the job waits.
     if [[ -n $full_time ]]; then shielded scontrol update "JobId=$job" "TimeLimit=$full_time" || true; fi
@@ -63,6 +57,12 @@ slurm_on_nodes() ( # it asks for no GPUs, since Slurm may refuse those on health
     timeout -k 1 "$1" srun --overlap --mpi=none --gres=none \
         -N "$SLURM_NNODES" -n "$SLURM_NNODES" --ntasks-per-node=1 "${@:2}"
 )
+
+slurm_note_signals() { # in a step of its own, if Slurm tracks by parents, and so misses relay_signal
+    local note='for name in USR1 USR2 XCPU TERM HUP INT; do trap "[ -e \"\$0\" ] && echo $name >>\"\$0\"; exit" $name; done'
+    if [[ $(shielded scontrol show config 2>/dev/null) != *proctrack/linuxproc* ]]; then return; fi
+    (slurm_on_nodes 0 bash -c "$note; sleep infinity & wait" "$HPCAI_JOB_FILE.signals" &) </dev/null &>/dev/null
+}
 
 slurm_reaches_nodes() { slurm_on_nodes 30 true; }
 
@@ -87,10 +87,9 @@ pbs_account() { # if PBS does not answer, this fails, and `record` stays as it i
     local answer
     submitter=$(command -v qsub)
     answer=$(retry qstat -f "$job") && record=${answer//$'\n\t'/} # qstat breaks long lines
-    local status=$?
     state=$(pbs_attribute job_state)
     account=$(grep -aE '^ +(Resource_List|Account_Name|Job_Name)' <<<"$record")
-    return "$status"
+    [[ -n $answer ]]
 }
 
 pbs_attribute() { # NAME: print its value
@@ -126,8 +125,6 @@ pbs_seconds_left() { echo "${ends_at:+$((ends_at - SECONDS))}"; }
 pbs_end() { # EXIT-CODE COMMAND: leave it for --follow, unless it is that of a script which a signal kills
     if [[ -z $next_job && $2 == exit* ]]; then echo "$job $1" >"${log%.log}.status"; fi
 }
-
-pbs_requeue() { resubmit "$PBS_O_WORKDIR"; } # qrerun is for operators
 
 pbs_on_nodes() { false; } # its tools for that differ between sites
 

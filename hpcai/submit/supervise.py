@@ -1,8 +1,8 @@
 """`python -m hpcai.submit.supervise FACTS -- RESTART-ARGS`: what job.sh asks around a launch.
 
 It adds the job's record and a program's checkpoints to what job.sh reports, lets decision.py
-decide, and keeps the record. The answer (answer.py) sets `action` to launch, retry, requeue or
-finish. stdin has the environment with which the job began.
+decide, and keeps the record. The answer (answer.py) sets `action` to launch, retry, requeue,
+resubmit or finish. stdin has the environment with which the job began.
 """
 
 # The *report* is what job.sh knows (request.LaunchReport), and the *record* what the job keeps
@@ -344,8 +344,9 @@ def _requeue(report: LaunchReport, decision: Decision) -> Iterator[AnswerLine]:
         # env -i, so that the submitter gets these variables and none of the running script's.
         yield from answer.add("words", ["env", "-i", *settings, report.submitter, *flags])
     full_time = scheduler.full_time(report)
+    action = "resubmit" if report.first_job else "requeue"
     yield from answer.assign(
-        action="requeue", code=decision.code, reason=decision.reason, full_time=full_time
+        action=action, code=decision.code, reason=decision.reason, full_time=full_time
     )
 
 

@@ -298,3 +298,13 @@ def test_ranks_get_the_sites_variables_under_export_none(slurm, tmp_path, launch
     variables = environment() | {"FROM_SHELL": "the shell's too"}
     log = QueuedProgram(slurm, sys.executable, words, tmp_path, variables).completes()
     assert log.count("exported-by-the-site, nothing else") == 2, log
+
+
+@pytest.mark.parametrize("name", ["USR1", "TERM"])
+def test_a_signal_that_only_the_ranks_get_leaves_the_result_unknown(slurm, tmp_path, name):
+    program = f"trap 'exit 0' {name}; echo works; while :; do sleep 0.1; done"
+    words = ["--nodes=2", "--", "bash", "-c", program]
+    job = FollowedProgram(slurm, sys.executable, words, tmp_path, environment())
+    job.wait_for("works\n", times=2)
+    slurm.run("scancel", f"--signal={name}", job.job)
+    assert job.exit_code() == 86, job.log()

@@ -147,13 +147,13 @@ def test_a_preemption_in_this_allocations_record_requeues(
     assert outcome[::2] == ((0, "requeue 41\n") if is_new else (code, ""))
 
 
-def test_a_client_that_refuses_a_requeue_is_not_told_to_handle_usr1(monkeypatch, tmp_path):
+def test_a_training_that_fails_after_the_signal_runs_once_more(monkeypatch, tmp_path):
     job_record.write("new", job_record.JobRecord(directory='"is_preempted": true', has_begun=True))
     does = (
         "trap 'mv new $HPCAI_JOB_FILE; exit 2' USR1; touch bin/ready; while :; do sleep 0.1; done"
     )
     code, out, requeued = script_run(monkeypatch, tmp_path, does, text=PROGRAM, **SIGNALLED)
-    assert (code, requeued, "handle USR1" in out) == (2, "", False)
+    assert (code, requeued, "handle USR1" in out) == (0, "requeue 41\n", False)
 
 
 OWN_LOOP = """
