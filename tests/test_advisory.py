@@ -15,15 +15,12 @@ import pytest
 
 import hpcai
 from hpcai.common import log
-from hpcai.run.tracked import forgotten, unsaved
+from hpcai.run.tracked import unsaved
 from tests.support.run.loops import start
 from tests.support.run.ranks import on_ranks
 
 ROOT = Path(hpcai.__file__).parent
 X = np.linspace(0, 1, 64, dtype=np.float32).reshape(16, 4)
-
-ALSO_DECIDE = {"has_loader", "_is_one_of", "stored_members"}
-"""The functions of the modules for warnings that other code uses too."""
 
 UNREACHED = {
     *("start", "transports", "tell", "call_in_memory", "_log_codec"),  # these need HPCAI_LOG
@@ -79,9 +76,8 @@ class Faults:
             cell = guarded_cell(function)
             self.guarded.add(cell.cell_contents)
             monkeypatch.setattr(cell, "cell_contents", self.wrap(cell.cell_contents))
-        for owner, name, function in [*functions_of(forgotten), *functions_of(unsaved)]:
-            is_exempt = name in ALSO_DECIDE or function is forgotten.CarriedNumbers.__init__
-            if not (is_exempt or guarded_cell(function)):
+        for owner, name, function in functions_of(unsaved):
+            if not guarded_cell(function):
                 monkeypatch.setattr(owner, name, self.wrap(function))
 
     def wrap(self, function):

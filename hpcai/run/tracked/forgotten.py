@@ -104,8 +104,8 @@ class ForgottenState:
                 if not problem and not _digests_of_state(found[path]).issubset(saved):
                     problem = _OPTIMIZER_ERROR.format(variables.text_of(path))
                 self._kept |= variables.memory_of(found[path])
-            if problem := votes.first(comm, problem):
-                raise UsageError(problem)
+            if message := votes.first(comm, problem):
+                raise UsageError(message)
         for path, digest in self._guesses.items():
             if path in found and self._digest(found[path]) not in ("", digest):
                 self._warn(_LOST_STATE_WARNING.format(variables.text_of(path)))

@@ -64,6 +64,7 @@ class TrackedVariables:
         self.read_by_name: set[str] = set()
         self._values = values
         self._words: dict[str, set[Any]] = {}  # by name, those of its call of `track`
+        self._scopes: set[str] = set()  # those that call `track`
         self._bindings: dict[tuple[Any, ...], _Binding] = {}
 
     @advisory()
@@ -86,10 +87,12 @@ class TrackedVariables:
             }
         for name in names:
             self._words[name] = {name, *words}
+        scope = variables.scope_of(caller)
+        self._scopes.add(scope)
         self.note(found)
         # The targets get their values only after this call.
         for target in (one.argval for one in statement if "STORE" in one.opname):
-            path = (variables.scope_of(caller), target)
+            path = (scope, target)
             self._bindings.pop(path, None)
             if target in names:
                 self._bindings[path] = _Binding((target,), self._values[target])
@@ -97,6 +100,8 @@ class TrackedVariables:
     @advisory()
     def note(self, found: ValuesByPath) -> None:
         """Note which of the program's variables hold tracked values now."""
+        # Another function may have been called anew, with other arguments.
+        self._bindings = {path: x for path, x in self._bindings.items() if path[0] in self._scopes}
         slots = collections.defaultdict(list)
         for slot, value in self._slots().items():
             slots[id(value)].append(slot)
@@ -110,8 +115,10 @@ class TrackedVariables:
             own = [slot for slot in own if slot == path[-1:]] or own
             if len(own) == 1:
                 self._bindings[path] = _Binding(own[0], value)
-            elif path not in self._bindings and _shapes(value):
+            elif _shapes(value):
                 self._bindings[path] = _Binding(slots[id(value)][0], value, _digest(value))
+            elif has_state_dict(value):  # it may serve another name now, as in `for model in ...`
+                self._bindings.pop(path, None)
 
     def forget(self, names: Container[str]) -> None:
         """Stop watching these names' variables, until `note` finds them again."""

@@ -309,6 +309,17 @@ def phases(run):
         update(model[0], inner)
 
 
+def one_function_for_two_phases(run):
+    def train(w, rate, total):
+        for _ in run.steps(total):
+            w += rate
+
+    a, b, first_rate = np.zeros(2), np.zeros(2), 0.1
+    run.track(w=a, other=b, rate=first_rate)
+    for w, factor, total in ((a, first_rate, 2), (b, 0.2, 4)):
+        train(w, factor, total)
+
+
 def an_optimizer_within_an_object(run):
     model, optim = linear()
     adam = optim.Adam(model.parameters())
@@ -336,6 +347,7 @@ def an_optimizer_within_an_object(run):
         names_in_a_loop,
         folds,
         phases,
+        one_function_for_two_phases,
         an_optimizer_within_an_object,
     ],
 )
