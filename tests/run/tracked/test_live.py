@@ -1,6 +1,7 @@
 """Reducers, schedulers and sparse gradients resume although the program does not track them."""
 
 import contextlib
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -8,6 +9,7 @@ import pytest
 import hpcai
 from hpcai.errors import Preempted
 from hpcai.run.queue import signals
+from tests.support import command
 from tests.support.run.helpers import opened
 from tests.support.run.ranks import on_ranks
 
@@ -179,3 +181,12 @@ def test_the_total_of_the_residuals_stays_on_other_ranks(tmp_path, is_late):
     lag, residuals = start(tmp_path, program, ranks=2)
     assert np.abs(lag).max() > 1
     np.testing.assert_allclose(residuals, lag, atol=1e-5)
+
+
+@pytest.mark.slow
+@command.needs_mpirun
+def test_the_residuals_of_hooks_and_of_horovod_resume(tmp_path):
+    pytest.importorskip("torch")
+    program = [str(Path(__file__).with_name("hooks_program.py"))]
+    code, _, err = command.run(2, tmp_path, program=program)
+    assert code == 0, err
