@@ -16,6 +16,7 @@ import pytest
 import hpcai
 from hpcai.common import log
 from hpcai.run.tracked import unsaved
+from tests.run.conftest import resumes_are_asked_for  # noqa: F401
 from tests.support.run.loops import start
 from tests.support.run.ranks import on_ranks
 

@@ -586,8 +586,7 @@ class LoopProgram:
         """
         job = self._job
         is_later = bool(loop.number or self.outer)
-        # A fresh run seals at its first loop too, to forget the `track` calls before the steps.
-        if is_later and self.tracked.resumption() is None:
+        if self.tracked.resumption() is None:
             return
         may_skip_batches = job.has_resumed and not has_data and not loop.has_ended(job.step)
         # A program that skips to its place in an epoch needs that epoch's shuffle again. Its loop
@@ -600,6 +599,10 @@ class LoopProgram:
         # Of variables with one name, the innermost function's wins: the loop uses that one.
         for outer in reversed(self.outer):
             variables = call_site.variables_of(outer.caller) | variables
+        # Before the first loop a new value may be meant. A program that drops the result of `track`
+        # may read the name by `run[name]`, and `require_read` refuses the others.
+        exempt = {*self.unread, *self.forgotten.tracked_variables.read_by_name}
+        variables = {name: x for name, x in variables.items() if is_later and name not in exempt}
         self.tracked.seal(variables, bool(job.source.origin), bool(self.outer))
         put_back()
         # If the loops never drew from the global generators, the resume has changed no shuffle.

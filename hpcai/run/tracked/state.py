@@ -317,7 +317,7 @@ class TrackedState:
     ) -> None:
         """End the resume, if there is one, at the loop of its checkpoint. Collective.
 
-        `variables` are those of the loop's function, for warnings. `is_branch`: global generators
+        `variables` are those that must hold the restored values. `is_branch`: global generators
         that the program has seeded anew are not restored, so that an ensemble's members differ.
 
         Raises: on all ranks, unless all of the checkpoint is tracked.
@@ -423,16 +423,9 @@ class TrackedState:
             is_meant = present == restored or self._has_new_setting(name, is_branch)
             # The ranks vote, because restoring is collective and per-rank state may change on only
             # some of them.
-            if not votes.any_true(comm, present != restored):
-                pass
             # A generator is not set back, or its next use would repeat the numbers just drawn.
-            elif merging.is_random(tree):
-                self._warn(
-                    f"The random generator {name} is used outside of the steps, so a resumed run "
-                    "draws other numbers there than an uninterrupted one. If they must be the "
-                    "same, as for an epoch's shuffle, draw them from a new generator: "
-                    "np.random.default_rng(epoch)."
-                )
+            if not votes.any_true(comm, present != restored) or merging.is_random(tree):
+                pass
             elif votes.any_true(comm, present != at_first_loop or not is_meant):
                 # Within an epoch, the repeated code has computed with values from the epoch's
                 # middle, where its first run had those of the epoch's start.
@@ -457,30 +450,26 @@ class TrackedState:
                     "that change again, on top of the checkpoint's value. To apply it once, put "
                     "it under `if not run.is_catching_up`."
                 )
-            variable = variables.get(name, value)
-            # A variable of the same name but of another type is probably not meant as this state.
-            if variable is not value and type(variable) is type(value):
-                self._warn_of_variable(name, variable, is_in_epoch)
+            # A resume can undo changes to an object, but cannot assign the program's variables.
+            if votes.any_true(comm, self._lacks_restored(name, variables.get(name, value))):
+                raise UsageError(
+                    f"{name}: expected the checkpoint's value in this variable, got one that the "
+                    "code before the loop has computed again. Just before the loop, write "
+                    f"`{name} = run.track({name}={name})`"
+                )
 
-    @advisory()
-    def _warn_of_variable(self, name: str, variable: Any, is_in_epoch: bool) -> None:
-        """Warn if a name's variable holds another object, which lacks the restored value.
-
-        A resume can undo changes to an object, but cannot assign the program's variables.
-        """
-        tree, (restored, _), _ = self._restored[name]
-        digest = _digest(variable)
-        if digest == restored:
-            return
-        if is_in_epoch:
-            self._warn(
-                f"The variable {name} does not hold the checkpoint's value, so the resumed epoch "
-                "would use a wrong one. Before the epoch's inner loop, write "
-                f"`{name} = run.track({name}={name})`."
-            )
-        # `tree` is what `track` got. A variable that still equals it was not changed at all.
-        elif digest != digest_of_tree(tree):
-            self._warn(_CHANGED_TWICE_WARNING.format(name))
+    @advisory(bool)
+    def _lacks_restored(self, name: str, variable: Any) -> bool:
+        """Return whether a name's variable holds another value of the same structure."""
+        value = self.values[name]
+        # A model's `state_dict` may be collective. rebinding.py finds such objects a step later.
+        if variable is value or hasattr(value, "state_dict"):
+            return False
+        trees = [kinds.describe(x, name) for x in (variable, value)]
+        own, restored = (structure.structure_of(tree, name) for tree in trees)
+        # A key of JAX that was split once more only gives other random numbers.
+        is_key = merging.is_random(trees[1]) or restored == {name: "an array of uint32 (2)"}
+        return own == restored and not is_key and not self.equals(name, variable)
 
     @advisory()
     def warn_unless_reset(self, name: str, value: Any) -> None:

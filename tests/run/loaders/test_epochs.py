@@ -338,6 +338,12 @@ def resets_by_assignment(run, make):
             make(total)
 
 
+def test_a_sum_that_the_resumed_epoch_would_reset_is_refused(tmp_path):
+    start(tmp_path, resets_by_assignment, leave_at=2)
+    with pytest.raises(UsageError, match=r"write `total = run.track\(total=total\)`"):
+        start(tmp_path, resets_by_assignment)
+
+
 def counts_from_now(run, make):
     for _ in run.epochs(2):
         [make(step) for step in run.steps(run.step + 2)]
@@ -373,7 +379,6 @@ def breaks_before_the_loop(run, make):
     "body, words",
     [
         (splits_a_key, "inner loop changes key"),
-        (resets_by_assignment, "write `total = run.track(total=total)`"),
         (counts_from_now, "not from run.step"),
         (shuffles_in_place, "may repeat and skip samples"),
         (forgets_its_best, "No checkpoint holds best"),

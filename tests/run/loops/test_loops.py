@@ -331,24 +331,20 @@ def test_totals_that_follow_the_ranks_get_a_warning(tmp_path, capsys, ranks, ste
     assert capsys.readouterr().err.count(words) == 1
 
 
-def test_changes_that_a_resume_cannot_undo_are_named(tmp_path, capsys):
-    seen = []
-
-    def body(run, make):
-        rate, total = run.track(rate=1.0, total=np.zeros(1))
-        for epoch in range(2):
-            total[:] = 0
-            for _ in run.steps(2 * (epoch + 1)):
-                total += run.track(rate=rate)
-                make(epoch)
+def test_a_variable_that_a_resume_would_change_twice_is_refused(tmp_path):
+    def body(run, make, is_assigned=False):
+        rate = run.track(rate=1.0)
+        for total in (2, 4):
+            if is_assigned:
+                rate = run.track(rate=rate)
+            for _ in run.steps(total):
+                make(run.track(rate=rate))
             rate /= 2
-            seen.append(run.is_catching_up)
 
     start(tmp_path, body, leave_at=2)
-    start(tmp_path, body)
-    warnings = capsys.readouterr().err
-    assert "rate changed between loops" in warnings
-    assert seen == [False, True, False]
+    with pytest.raises(UsageError, match=r"write `rate = run.track\(rate=rate\)`"):
+        start(tmp_path, body)
+    assert start(tmp_path, lambda *both: body(*both, is_assigned=True)) == [1, 1, 0.5, 0.5]
 
 
 def test_a_restart_returns_to_the_given_path_only_after_the_end(tmp_path):

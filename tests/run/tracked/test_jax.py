@@ -104,7 +104,7 @@ def test_a_donated_array_that_was_not_replaced_is_refused(tmp_path):
         with opened(tmp_path, comm) as run:
             values = run.track(values=make(comm))
             for _ in run.steps(1):
-                values = update(values)
+                update(values)
 
     assert "got an array that JAX has deleted" in refusal(2, program)
 
