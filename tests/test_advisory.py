@@ -118,7 +118,6 @@ def with_epochs(folder, begin):
         total = run.track(model=hpcai.per_rank(model, "mean"), total=0.0)[1]
         for _ in run.epochs(2):
             total = run.track(total=total + 1)
-            total += 0.5
             for batch in run.batches(loader, data="shared"):
                 make([batch.tolist()[0] - run.comm.rank, run["total"]])
                 ema[0] += rng.random() + scheduler.last_epoch
