@@ -191,7 +191,7 @@ BARE = pytest.mark.parametrize(
 
 
 @BARE
-@pytest.mark.parametrize("job", [slurm, own_script])
+@pytest.mark.parametrize("job", [slurm, pytest.param(own_script, marks=pytest.mark.slow)])
 def test_only_the_requeue_continues_a_job_s_work(program, source, job):
     start = program(*source)
     start(stop=3, **job(1))
@@ -255,6 +255,7 @@ def test_a_finished_stage_stays_finished_and_the_next_resumes(program, tmp_path,
     [(LIGHTNING, "fit(Model(), steps=LIMIT)"), (TRAINER, "make(max_steps=LIMIT).train()")],
     ids=["lightning", "trainer"],
 )
+@pytest.mark.slow
 def test_the_variable_takes_a_finished_training_to_a_raised_limit(program, source):
     start = program(source[0], "LIMIT = int(sys.argv[1])", source[1])
     start("3", **own_script(1))
@@ -266,6 +267,7 @@ def test_the_variable_takes_a_finished_training_to_a_raised_limit(program, sourc
     [(LIGHTNING, "os.chdir(folder); fit(Model())"), (TRAINER, "os.chdir(folder); make().train()")],
     ids=["lightning", "trainer"],
 )
+@pytest.mark.slow
 def test_a_requeue_finds_its_work_in_a_directory_that_is_named_by_the_time(program, source):
     start = program(
         source[0],
@@ -277,6 +279,7 @@ def test_a_requeue_finds_its_work_in_a_directory_that_is_named_by_the_time(progr
     assert start("2027-01-05/13-02-00", **slurm(1, restarts=1)) == REST
 
 
+@pytest.mark.slow
 def test_a_program_that_skips_its_finished_fold_resumes_the_next(program):
     start = program(
         LIGHTNING,
@@ -303,6 +306,7 @@ def test_a_requeue_appends_to_the_metrics_of_a_csv_logger(program, tmp_path):
     assert [float(row["count"]) for row in rows] == ALL
 
 
+@pytest.mark.slow
 def test_a_new_job_does_not_take_the_file_of_lightning_s_own_requeue(program):
     start = program(
         LIGHTNING,
@@ -318,6 +322,7 @@ def test_a_new_job_does_not_take_the_file_of_lightning_s_own_requeue(program):
     assert start(**own_script(1, restarts=1)) == REST
 
 
+@pytest.mark.slow
 def test_a_subclass_with_its_own_train_is_given_the_checkpoint(program):
     start = program(
         TRAINER,
@@ -358,6 +363,7 @@ def test_another_command_resumes_by_ckpt_path_hpc_and_the_link_ends_with_the_fit
 
 
 @pytest.mark.parametrize("asked", ["False", "True", "get_last_checkpoint('out')"])
+@pytest.mark.slow
 def test_a_requeue_resumes_its_own_work_whatever_default_the_script_passes(program, asked):
     start = program(TRAINER, f"make().train({asked} if sys.argv[1:] else None)")
     start(stop=3, **slurm(1))
