@@ -125,9 +125,10 @@ def _preparing(package: str, fit: Callable[..., Any]) -> Callable[..., Any]:
 
 def _let_cli_start_again(trainer: Any, call: _FitCall) -> None:
     """Let LightningCLI replace the config.yaml of the training that it continues."""
+    is_restart = lightning_resume.is_restart() or call.ckpt_path in ("last", "hpc")
     for callback in trainer.callbacks:
-        if lightning_state.is_a(callback, "SaveConfigCallback"):
-            callback.overwrite |= lightning_resume.is_restart() or call.ckpt_path in ("last", "hpc")
+        if is_restart and lightning_state.is_a(callback, "SaveConfigCallback"):
+            callback.overwrite = True
 
 
 def _keeping_metrics(delete: Callable[[Any], None]) -> Callable[[Any], None]:
