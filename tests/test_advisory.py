@@ -28,6 +28,8 @@ UNREACHED = {
     *("_warn_within_accumulation", "warning", "_warn_of_rise"),
     *("_warn", "tensors", "versions", "untested", "say", "_write_line", "fitting_job"),
     *("probe", "describe", "sign"),
+    *("_digest", "_digests_of_state"),  # need a rebound variable, and an untracked optimizer
+    *("digests", "_text_of", "warn_of_changes"),  # need a model with arrays that are not saved
     "report",  # of a straggler, at the exit of `hpcai torch`
     "program_warnings",  # of `hpcai submit`
     *("_hear", "_poll_others", "_look_from_outside", "_cure_for_no_gpu"),  # of `hpcai torch`

@@ -392,7 +392,8 @@ class LoopProgram:
         # A finished loop makes no step, so nothing can be lost in it.
         if self._job.folder and not is_finished:
             has_data = loop.has_batches or bool(self.outer) or forgotten.has_loader(kept)
-            self.forgotten.begin_loop(kept, has_data or loop.kind == "epochs", bool(self.outer))
+            has_data |= loop.kind == "epochs"
+            self.forgotten.begin_loop(kept, has_data, bool(self.outer), self._job.step)
         # The code after a skipped loop must draw as if the loop's steps had drawn before it.
         if is_finished and self.outer:
             self._mark(loop.place)

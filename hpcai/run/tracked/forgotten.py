@@ -64,7 +64,7 @@ class ForgottenState:
         self._guesses: dict[tuple[Any, ...], str] = {}  # a digest of what looks like state
         self._optimizers: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
 
-    def begin_loop(self, kept: Sequence[Any], has_data: bool, is_in_epoch: bool) -> None:
+    def begin_loop(self, kept: Sequence[Any], has_data: bool, is_in_epoch: bool, step: int) -> None:
         """Note the variables. `has_data`: checkpoints hold a position in the data."""
         values = self._tracked.values
         found = variables.of_program(self.entered)
@@ -83,11 +83,12 @@ class ForgottenState:
             # Only variables and the attributes of `self`, since libraries have state of their own.
             if path[1:-1] not in ((), ("self",)) or path[-1] in (*values, "_"):
                 continue
-            if not has_data and has_loader([value]):
+            # After the first loop, loaders and zeros may be left over from earlier ones.
+            if not (step or has_data) and has_loader([value]):
                 self._warn(_LOST_STATE_WARNING.format(variables.text_of(path)))
                 has_data = True  # one warning about the data is enough
             # Counters and sums begin at 0, and a best loss at infinity.
-            is_counter = type(value) in (int, float) and abs(value) in (0, math.inf)
+            is_counter = not step and type(value) in (int, float) and abs(value) in (0, math.inf)
             if is_counter or kinds.is_module(value) or _STATE_NAME.search(str(path[-1])):
                 self._guesses[path] = self._digest(value)
 
