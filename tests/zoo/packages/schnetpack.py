@@ -73,5 +73,5 @@ PACKAGE = Package(
     # After training it loads its own checkpoint, which holds pickled modules.
     variables={"TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD": "1"},
     read_weights=read_weights,
-    resume=Resume(check_at=3, verdict="differs from step 4"),
+    resume=Resume(check_at=3, verdict="exact"),
 )
