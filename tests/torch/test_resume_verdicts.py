@@ -30,7 +30,7 @@ IMPORTS = {
     "trainer": ["transformers.trainer", "peft"],
 }
 
-EXACT, NO_VERDICT, DIFFERS, REQUEUE = 0, 2, 5, 85
+EXACT, DIFFERS, NOT_REQUEUED, REQUEUE = 0, 5, 6, 85
 
 CHECKED_STEPS = 20
 """Twice the default of --check-steps. It reaches the last step of most set-ups."""
@@ -42,11 +42,8 @@ OTHER_SIGNALS = {"lightning-requeue_signal": "USR2"}
 DIFFER_LATER = ()
 """The check says "exact", but the weights differ after its last step."""
 
-DIFFER_OTHERWISE = ("trainer-unsaved_average", "trainer-exported_args")
-"""The check says "exact", and so are the optimizer's weights, but something else differs."""
-
 END_IN_THE_SAVE = ("trainer-crash", "trainer-leave")
-"""These end the program while it saves, so no step follows and the check gives no verdict."""
+"""These end the program while it saves, so the check must not call them exact."""
 
 UNFIT_POSITIONS = ("other_batch_size", "other_seed", "other_ranks", "unsaved_position")
 
@@ -72,7 +69,8 @@ def cases():
             for name in sorted(names[framework]):
                 if framework == "lightning" and name.startswith("crash"):
                     continue  # it gets no signal
-                ends_early = name in ("short_epoch", "new_seeds", "long_stream")
+                # With time it finishes each epoch, and the check needs one for each resume.
+                ends_early = name in ("short_epoch", "new_seeds", "long_stream", "with_time")
                 found.append((framework, name, ranks, 2 if ends_early else step))
     return found
 
@@ -127,18 +125,26 @@ def test_the_verdict_agrees_with_a_real_restart(socket_of, tmp_path, framework, 
     set_up = f"{framework}-{name}"
     program = [PROGRAM, framework, name, step]
     launch = functools.partial(forked_ranks.start, socket_of(framework), ranks, program)
-    options = [f"--check-at={step}", f"--save-signal={OTHER_SIGNALS.get(set_up, 'USR1')}"]
+    options = [f"--check-at={step}"]
+    if set_up in OTHER_SIGNALS:
+        options.append(f"--save-signal={OTHER_SIGNALS[set_up]}")
     code, verdict = check(launch, tmp_path / "check", *options)
     print(f"{set_up} on {ranks}: {verdict.partition('. ')[0]}")
     if set_up in END_IN_THE_SAVE:
-        assert code == NO_VERDICT, verdict
+        assert code != EXACT, verdict
+        return
+    if framework == "trainer":
+        is_whole = trainer_table.TABLE[name] in (None, trainer_table.OTHER_DRAWS)
+        assert (code != NOT_REQUEUED) == is_whole, verdict
+    if code == NOT_REQUEUED:
+        assert "does not resume by itself" in verdict
         return
 
     expected = weights_by_step(launch, tmp_path / "undisturbed", PHASE="preempt")
     found = weights_by_step(launch, tmp_path / "preempted", PHASE="preempt", SIGNAL="1")
     saved_step = len(found)  # with time to spare, Lightning finishes the epoch
     assert step <= saved_step < len(expected)
-    found += weights_by_step(launch, tmp_path / "preempted", PHASE="resume")
+    found += weights_by_step(launch, tmp_path / "preempted", PHASE="resume", HPCAI_RESUME="auto")
     pairs = enumerate(itertools.zip_longest(found, expected), 1)
     differing = [number for number, (one, other) in pairs if one != other]
 
@@ -150,4 +156,4 @@ def test_the_verdict_agrees_with_a_real_restart(socket_of, tmp_path, framework, 
         assert code == EXACT, verdict
         assert bool(differing) == (set_up in DIFFER_LATER)
         has_equal_traces = traces(tmp_path / "preempted") == traces(tmp_path / "undisturbed")
-        assert has_equal_traces == (set_up not in (*DIFFER_LATER, *DIFFER_OTHERWISE))
+        assert has_equal_traces == (set_up not in DIFFER_LATER)
