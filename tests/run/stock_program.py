@@ -113,7 +113,7 @@ for case in sys.argv[1:]:
     torch.manual_seed(0)
     with (
         contextlib.suppress(hpcai.errors.Preempted),
-        hpcai.Run(f"{function}-{folder}", quiet=True) as run,
+        hpcai.Run(f"{function}-{folder}", quiet=True, resume="auto") as run,
     ):
         result = globals()[function](run)
         if run.comm.rank == 0:
