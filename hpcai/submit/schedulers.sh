@@ -87,9 +87,10 @@ pbs_account() { # if PBS does not answer, this fails, and `record` stays as it i
     local answer
     submitter=$(command -v qsub)
     answer=$(retry qstat -f "$job") && record=${answer//$'\n\t'/} # qstat breaks long lines
+    local status=$?
     state=$(pbs_attribute job_state)
     account=$(grep -aE '^ +(Resource_List|Account_Name|Job_Name)' <<<"$record")
-    [[ -n $answer ]]
+    return "$status"
 }
 
 pbs_attribute() { # NAME: print its value
