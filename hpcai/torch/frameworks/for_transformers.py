@@ -245,7 +245,7 @@ class PreemptionCallback(TrainerCallback):
     def finish(self, output: Any = None) -> None:
         """End the record. In a batch job keep the final state, with what `train` has returned."""
         self._undo_arguments.close()
-        path = self._folder.final_state
+        path = self._folder.final_state or ""
         write = functools.partial(_write_final_state, self._trainer, path, output)
         self._folder.finish(bool(path) and self._training.keep_final_state(write))
 
