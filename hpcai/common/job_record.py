@@ -125,6 +125,7 @@ class TrainingRecord(NamedTuple):
         origin: the checkpoint that the program named when this training first began.
         checkpoint, step: the furthest complete checkpoint; "" before the first.
         inode: the checkpoint's, which a file that was downloaded with a record cannot have.
+        pending, pending_inode: a later checkpoint that is whole, and about to get this name.
         was_preempted: whether hpcai has ever stopped the training.
         links: the names of Lightning's links to its checkpoints.
         extras: Trainer's checkpoints that only a preemption has asked for.
@@ -146,6 +147,8 @@ class TrainingRecord(NamedTuple):
     checkpoint: str = ""
     step: int = 0
     inode: int = 0
+    pending: str = ""
+    pending_inode: int = 0
     was_preempted: bool = False
     links: tuple[str, ...] = ()
     extras: tuple[str, ...] = ()

@@ -329,6 +329,7 @@ def test_each_job_whose_step_is_noted_without_a_record_resumes(tmp_path, monkeyp
     (tmp_path / "_hpcai-job.json").write_text(json.dumps(steps))
     for job_file, step in steps.items():
         monkeypatch.setenv("HPCAI_JOB_FILE", job_file)
+        monkeypatch.setattr("hpcai.run.queue.ownership._ended", {})  # as in a new process
         folder = folder_with(tmp_path, {})
         assert folder.choose_whole(None) == str(tmp_path / f"checkpoint-{step}")
         folder.abandon(SystemExit(85))

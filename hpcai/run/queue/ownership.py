@@ -265,7 +265,9 @@ class Ownership:
         The inode lets `vouches_for` and `_located` tell this file from another of the same name.
         """
         inode = os.stat(checkpoint).st_ino if os.path.exists(checkpoint) else 0
-        return record._replace(step=step, checkpoint=self.relative(checkpoint), inode=inode)
+        return record._replace(
+            step=step, checkpoint=self.relative(checkpoint), inode=inode, pending=""
+        )
 
     def update(self, **changes: Any) -> None:
         """Change fields of the record. If that fails, warn: it is not worth ending the training."""
@@ -315,10 +317,13 @@ class Ownership:
         self._lock.close()
 
     def _located(self, record: TrainingRecord) -> TrainingRecord:
-        """Correct a record that says "aside", if a kill has left its checkpoint in the folder.
+        """Correct a record if a kill has come between it and the renaming of its checkpoint.
 
-        `move` rewrites the record before the checkpoint is moved, so a kill can come between.
+        A new checkpoint gets its name before `note`, and `move` comes before the checkpoint moves.
         """
+        pending = self.folder / record.pending
+        if pending.is_file() and pending.stat().st_ino == record.pending_inode:
+            return self.pointing_at(record, record.step, pending)
         aside, name = os.path.split(record.checkpoint)
         if aside.startswith(ASIDE_PREFIX) and not self.checkpoint_of(record):
             with contextlib.suppress(FileNotFoundError):

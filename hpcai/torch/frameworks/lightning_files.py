@@ -19,8 +19,8 @@ from hpcai.common import files
 finished_folders: set[str] = set()
 """The `default_root_dir` of each `fit` that this process has finished."""
 
-listeners: list[Callable[[Path, dict[str, Any]], None]] = []
-"""What to call with each local checkpoint and its path, as soon as it is whole."""
+listeners: list[Callable[[Path, dict[str, Any], Path], None]] = []
+"""What to call with a whole checkpoint's name, content and file, before and after its renaming."""
 
 
 def renaming(write: Callable[..., None]) -> Callable[..., None]:
@@ -35,11 +35,13 @@ def renaming(write: Callable[..., None]) -> Callable[..., None]:
         partial = path.with_name(f".partial-{uuid.uuid4().hex}")  # a resume looks for "ckpt"
         try:
             write(checkpoint, partial)
+            for listener in tuple(listeners):
+                listener(path, checkpoint, partial)
             partial.replace(path)
         finally:
             partial.unlink(missing_ok=True)
         for listener in tuple(listeners):
-            listener(path, checkpoint)
+            listener(path, checkpoint, path)
 
     return write_and_rename
 

@@ -160,10 +160,16 @@ class FitOwnership:
         for loop in (trainer.fit_loop, epoch_loop, epoch_loop.val_loop):
             vars(loop).update(_restarting=False, _resuming_from_checkpoint=False)
 
-    def _note_written(self, path: Path, checkpoint: dict[str, Any]) -> None:
+    def _note_written(self, path: Path, checkpoint: dict[str, Any], file: Path) -> None:
         """Record a checkpoint's file, before Lightning deletes the one that it replaces."""
-        if "optimizer_states" in checkpoint and (self._keeper_of(path) or path.match(LINKS)):
+        owner = self.owner
+        is_kept = self._keeper_of(path) or path.match(LINKS)
+        if not (owner and is_kept and "optimizer_states" in checkpoint):
+            return
+        if file == path:
             self.note(checkpoint["global_step"], path)
+        else:  # or a kill could leave a checkpoint that no record protects
+            owner.update(pending=owner.relative(path), pending_inode=file.stat().st_ino)
 
     def note(self, step: int, path: str | Path, **changes: Any) -> None:
         """Record a checkpoint, and claim it if it is one of Lightning's own requeue."""

@@ -134,6 +134,21 @@ def test_a_checkpoint_that_is_not_whole_is_continued_only_if_asked(start):
     assert Ownership("root").continue_work(has_word=True)
 
 
+@pytest.mark.parametrize("is_renamed", [False, True])
+def test_a_pending_checkpoint_counts_only_if_it_has_got_its_name(start, is_renamed):
+    start(**SUBMITTED)
+    owner = Ownership("root")
+    owner.folder.mkdir()
+    for name in ("partial", "last.ckpt"):  # the second is another job's
+        (owner.folder / name).touch()
+    owner.update(pending="last.ckpt", pending_inode=os.stat("root/partial").st_ino)
+    owner.end(SystemExit(85))
+    if is_renamed:
+        os.replace("root/partial", "root/last.ckpt")
+    start(**REQUEUED)
+    assert bool(Ownership("root").continue_work()) == is_renamed
+
+
 def test_a_pruned_trial_leaves_no_record_to_the_next(start):
     start(**SUBMITTED)
     assert [train("failed"), train("failed")] == [0, 0]
