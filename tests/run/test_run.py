@@ -285,7 +285,7 @@ def test_a_step_costs_one_collective(tmp_path, monkeypatch, per_node):
                 calls.append(comm.calls)
                 run.track(x=np.ones(3))
                 run.log(loss=1.0, lr=0.1)
-        return set(np.diff(calls[2:]).tolist())  # the first two also check the state
+        return set(np.diff(calls[1:]).tolist())
 
     assert on_ranks(4, program) == [{1}] * 4
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import json
+import math
 import os
 import weakref
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
@@ -702,8 +703,11 @@ class LoopProgram:
             loop.end = job.step
         loop.was_left = self.steps.was_left
         self.gaps.note_rebound()
+        # The second step comes here for `after_early_step`, and is to cost no other collective.
+        is_due = job.step % (job.settings.checkpoint_steps or math.inf) == 0
+        needs_check = made != 2 or is_last or is_due or any(job.summed_votes)
         # After a `break`, the code that follows the loop may have run, and reused a variable.
-        if job.folder and (made == 1 or not loop.was_left):
+        if job.folder and needs_check and (made == 1 or not loop.was_left):
             self.forgotten.check()
         self.steps.is_followed = bool(self.outer) and self.outer[-1].is_followed
         if is_last and self.outer:

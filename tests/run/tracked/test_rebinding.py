@@ -211,7 +211,9 @@ def test_lost_state_is_refused_on_all_ranks_before_a_checkpoint(tmp_path, body, 
             try:
                 body(run)
             finally:
-                assert run.step <= (16 if body is forgets_adam else 2)
+                assert run.step <= (
+                    16 if body in (forgets_adam, forgets_momentum_of_a_tensor) else 2
+                )
 
     assert refusal(2, program).startswith(f"{variable}: expected")
     assert not list_checkpoints(tmp_path / "checkpoints")
