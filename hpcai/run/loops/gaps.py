@@ -205,7 +205,9 @@ def code_between(before: Calls, after: Calls) -> GapCode:
         # A value that is only passed on to the next loop or to `track` is not read.
         passing += [one for one in span if one.argval == "track" or "RETURN" in one.opname]
         lines = set(map(call_site.line_of, passing))
-        names |= {one.argval for one in span if call_site.line_of(one) not in lines}
+        for one in (one for one in span if call_site.line_of(one) not in lines):
+            # From Python 3.13 on, one instruction may name two variables.
+            names.update(one.argval if type(one.argval) is tuple else [one.argval])
     return GapCode(effects > 0, frozenset(names))
 
 
