@@ -56,6 +56,7 @@ class Steps:
             then has a checkpoint of its own end.
         iterator: what the program takes the present loop's items from.
         was_left: whether the program has left the latest loop, as by `break`.
+        was_left_late: whether the code after that loop had run before the run learned of it.
         failed_step: the last step that an exception has left, perhaps half made.
     """
 
@@ -67,7 +68,7 @@ class Steps:
         self.is_in_epoch = False
         self.is_followed = False
         self.iterator: Iterator[Any] = iter(())
-        self.was_left = False
+        self.was_left = self.was_left_late = False
         self.failed_step = -1
         self._loop_end_step = -1  # of the checkpoint of `save_loop_end`
         self._after_step = after_step
@@ -116,7 +117,7 @@ class Steps:
         self._first_of_loop = job.step
         # `_remaining` would take the last loop's outcome for a step that is still to conclude.
         self._outcome = self._recovery = None
-        job.is_concluded = self.was_left = False
+        job.is_concluded = self.was_left = self.was_left_late = False
         self.failed_step = -1
         self.prepare(expected, makes_step=job.step < self._total)
         return self._open_loop.enter_context(contextlib.closing(self._remaining()))
@@ -155,9 +156,10 @@ class Steps:
                 "and run.evaluate validates within a step"
             )
 
-    def leave(self) -> None:
+    def leave(self, is_late: bool = False) -> None:
         """Count the step that the program has left, and end its loop as a stop does. Collective."""
         if self.is_in_step:
+            self.was_left_late = is_late
             self.exchange.request(LEFT)
             next(self.iterator, None)
 

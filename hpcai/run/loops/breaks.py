@@ -103,7 +103,7 @@ class Breaks:
             # Without a `for` statement, nothing shows where the step ends.
             if frame.f_code is self._code and (not self._body or frame.f_lasti in self._body):
                 return
-        steps.leave()
+        steps.leave(is_late=True)
 
 
 class _LoopItems(itertools.chain):

@@ -139,7 +139,7 @@ class LoopProgram:
                 self._after_error(error)
                 raise
             self.steps.failed_step = -1
-            self.steps.leave()
+            self.steps.leave(is_late=True)
             return True
         return False
 
@@ -706,8 +706,8 @@ class LoopProgram:
         # The second step comes here for `after_early_step`, and is to cost no other collective.
         is_due = job.step % (job.settings.checkpoint_steps or math.inf) == 0
         needs_check = made != 2 or is_last or is_due or any(job.summed_votes)
-        # After a `break`, the code that follows the loop may have run, and reused a variable.
-        if job.folder and needs_check and (made == 1 or not loop.was_left):
+        # The code that follows a loop may have reused a variable.
+        if job.folder and needs_check and (made == 1 or not self.steps.was_left_late):
             self.forgotten.check()
         self.steps.is_followed = bool(self.outer) and self.outer[-1].is_followed
         if is_last and self.outer:

@@ -360,3 +360,17 @@ def test_a_right_program_is_not_refused(tmp_path, body):
 
     on_ranks(2, program)
     assert list_checkpoints(tmp_path / "checkpoints")
+
+
+def test_a_break_saves_no_variable_that_was_rebound_since_the_last_check(tmp_path):
+    def program(comm):
+        with opened(tmp_path, comm) as run:
+            w = run.track(w=np.zeros(2))
+            for step in run.steps(STEPS):
+                if step > 3:
+                    w = w + 1
+                if step == 5:
+                    break
+
+    assert refusal(2, program).startswith("w: expected the value that is tracked as w")
+    assert not list(tmp_path.glob("checkpoints/step-*"))
