@@ -494,7 +494,8 @@ PATCHES = {
         "resumes without `resume_from_checkpoint`, and skips a finished `train`. A resume skips a "
         "half-written checkpoint, and sets the loader's epoch. Another unfinished training's "
         "checkpoints are moved aside. Each checkpoint has a file `_epoch-RANK.pt`, by which an "
-        "interrupted training keeps its order and its callbacks' state, and omits `eval_on_start`",
+        "interrupted training keeps its order and its callbacks' state, and omits `eval_on_start`. "
+        "With compression it also has `_residuals.pt`",
         written_for=TRANSFORMERS,
         without="Trainer saves no checkpoint when the job is preempted",
         needs=(

@@ -32,7 +32,14 @@ PROGRAMS = Path(__file__).with_name("programs")
 VARIABLES = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
 STEPS = range(1, 7)
 
-PROMISED = ("manual", "accumulation", "save_only_model", "group_by_length", "on_epoch_begin")
+PROMISED = (
+    "manual",
+    "accumulation",
+    "save_only_model",
+    "group_by_length",
+    "on_epoch_begin",
+    "residuals",
+)
 
 SET_UPS = [
     *(pytest.param(name, 2, marks=pytest.mark.promise) for name in PROMISED),
@@ -215,7 +222,7 @@ def write_marked(checkpoint):
         marker.touch()
         os.utime(marker, (2, 2))
     safetensors.torch.save_file({"weight": torch.ones(9)}, checkpoint / "model.safetensors")
-    for name in "optimizer.pt", "rng_state_0.pth", "rng_state_1.pth":
+    for name in "optimizer.pt", "_residuals.pt", "rng_state_0.pth", "rng_state_1.pth":
         torch.save({}, checkpoint / name)
     (checkpoint / "trainer_state.json").write_text("{}")
 
@@ -240,6 +247,7 @@ DAMAGES = {
         *((name, how) for name in ("trainer_state.json", "rng_state_1.pth") for how in DAMAGES),
         ("model.safetensors", "cut"),
         ("optimizer.pt", "cut"),
+        ("_residuals.pt", "cut"),
     ],
 )
 def test_a_marked_checkpoint_is_resumed_only_with_all_files_of_trainer(tmp_path, name, damage):

@@ -201,6 +201,7 @@ class PreemptionCallback(TrainerCallback):
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Complete a resume."""
+        self._epochs.restore_residuals()
         self._epochs.undo_repeated_hooks()
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:

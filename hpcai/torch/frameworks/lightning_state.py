@@ -32,6 +32,7 @@ from hpcai.torch.frameworks.lightning_loaders import (
     is_stateful,
     loaders_of,
 )
+from hpcai.torch.gradients.hooks import compressing_hook_of
 
 TRAINING_DATA = "train_dataloader"
 VALIDATION_DATA = "val_dataloader"
@@ -65,6 +66,7 @@ class FitState(TypedDict):
         hook: that in which a regular checkpoint was written; empty for a preemption's.
         datamodules: the DataModule's state before the latest call of each hook for loaders.
         repeated_epoch: the latest that has begun again, since its position was lost.
+        residuals: the `state_dict` of the hook that compresses the gradients.
     """
 
     step: int
@@ -77,6 +79,7 @@ class FitState(TypedDict):
     validation_reload_epoch: NotRequired[float]
     datamodules: NotRequired[dict[str, Any]]
     repeated_epoch: NotRequired[int]
+    residuals: NotRequired[dict[str, Any]]
     has_validation_workers: list[bool]
     ranks: dict[int, RankFitState]
 
@@ -178,6 +181,7 @@ class FitNotes:
             },
             "attributes": self.attributes.capture(within_epoch),
         }
+        compression = compressing_hook_of(trainer.model)
         return {
             "step": trainer.global_step,
             "pace": pace,
@@ -189,6 +193,7 @@ class FitNotes:
             "validation_reload_epoch": loop.epoch_loop.val_loop._last_val_dl_reload_epoch,
             "datamodules": dict(self._datamodules),
             "repeated_epoch": self.repeated_epoch,
+            "residuals": compression.state_dict() if compression else {},
             "has_validation_workers": [
                 getattr(loader, "_iterator", None) is not None
                 for loader in loaders_of(loop.epoch_loop.val_loop)
@@ -305,6 +310,8 @@ class FitNotes:
         own = self._own(state)
         has_same_ranks = state["world_size"] == trainer.world_size
         self._restore_metrics(state)
+        if compression := compressing_hook_of(trainer.model):
+            compression.load_state_dict(state.get("residuals", {}))
         if "attributes" in own:
             self.attributes.restore(own["attributes"])
         if state["within_epoch"]:

@@ -29,6 +29,9 @@ MARKER = "_writing-{checkpoint}.{rank}"
 STATE = "trainer_state.json"
 """The last file that Trainer writes on rank 0."""
 
+RESIDUALS = "_residuals.pt"
+"""The `state_dict` of the hook that compresses the gradients."""
+
 OF_SET_UP = re.compile(r"rng_state|optimizer|scheduler|scaler|global_step|latest|zero_to_fp32")
 """Trainer's files that come and go with the number of ranks, and with save_only_model."""
 
@@ -55,7 +58,8 @@ def is_whole(checkpoint: Path) -> bool:
     if not markers:
         return True
     # A node that has crashed may have lost the end of any file.
-    large = (*checkpoint.glob("*model*.safetensors"), *checkpoint.glob("optimizer.pt"))
+    patterns = ("*model*.safetensors", "optimizer.pt", RESIDUALS)
+    large = (path for pattern in patterns for path in checkpoint.glob(pattern))
     return all(map(is_readable, large)) and all(_has_finished(checkpoint, one) for one in markers)
 
 

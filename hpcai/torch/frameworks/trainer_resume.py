@@ -19,7 +19,8 @@ from hpcai.common.batch_job import batch_job
 from hpcai.errors import UsageError
 from hpcai.run.queue.continuation import is_asked_by_variable
 from hpcai.run.tracked import generators
-from hpcai.torch.frameworks.trainer_checkpoints import is_readable
+from hpcai.torch.frameworks.trainer_checkpoints import RESIDUALS, is_readable
+from hpcai.torch.gradients.hooks import compressing_hook_of
 
 try:
     from transformers.trainer_callback import TrainerCallback
@@ -90,6 +91,14 @@ class EpochCallback(TrainerCallback):
             self._loader.generator = torch.Generator().manual_seed(state.global_step)
             self.notes["had_workers"] = True
 
+    def restore_residuals(self) -> None:
+        """Call this after the program's callbacks, which may register the hook."""
+        compression = compressing_hook_of(self._trainer.model_wrapped)
+        path = Path(self._checkpoint, RESIDUALS)
+        if self.resumed and compression and is_readable(path):
+            # Mapped, since a rank needs only its own part.
+            compression.load_state_dict(torch.load(path, weights_only=True, mmap=True))
+
     def undo_repeated_hooks(self) -> None:
         """Load the checkpoint again, if `on_epoch_begin` has just run a second time in its epoch.
 
@@ -121,12 +130,16 @@ class EpochCallback(TrainerCallback):
         return bool(control.should_evaluate)
 
     def on_save(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
-        """Add this rank's file to the checkpoint."""
+        """Add this rank's file, and the residuals. Under DDP collective, as Trainer's save is."""
         if state.epoch % 1 == 0:  # a resume begins the next epoch
             self._note_order()
         self.notes["is_model_only"] = args.save_only_model
         folder = Path(args.output_dir, f"checkpoint-{state.global_step}")
+        compression = compressing_hook_of(self._trainer.model_wrapped)
+        residuals = compression and not args.save_only_model and compression.state_dict()
         if folder.is_dir():  # a trial of a search has its own
+            if residuals and args.should_save:
+                torch.save(residuals, folder / RESIDUALS)
             torch.save(self.notes, folder / EPOCH_FILE.format(args.process_index))
 
     def _note_order(self) -> None:

@@ -24,8 +24,8 @@ NO_MODEL_WARNING = (
     "these options"
 )
 UNSAVED_RESIDUALS_NOTICE = (
-    "the program's checkpoints do not hold the residuals of error feedback, so a resumed run may "
-    "differ slightly. If you need an exact resume, omit --compress and call hook = "
+    "only the checkpoints of hpcai.Run, Lightning and Trainer hold the residuals of error "
+    "feedback. For an exact resume of any other loop, omit --compress and call hook = "
     'hpcai.torch.hook(model, "{codec}"). Save hook.state_dict() with your checkpoint, and pass it '
     "to hook.load_state_dict() when you resume"
 )

@@ -38,6 +38,9 @@ from hpcai.torch.gradients.symmetric import BucketMover
 
 CODED_DTYPES = (torch.float32, torch.float16, torch.bfloat16, torch.complex64)
 
+_compressing: weakref.WeakKeyDictionary[Any, weakref.ref[Hook]] = weakref.WeakKeyDictionary()
+"""The hooks that compress, by their models, which own them."""
+
 
 def hook(
     model: torch.nn.Module,
@@ -109,7 +112,14 @@ def hook(
         model.register_comm_hook(None, lambda state, bucket: new_hook.reduce(bucket))
     except RuntimeError as error:
         raise UsageError(f"hook: {error}") from None
+    if not plain:
+        _compressing[model] = weakref.ref(new_hook)
     return new_hook
+
+
+def compressing_hook_of(model: torch.nn.Module) -> Hook | None:
+    """Return the hook that keeps residuals for a DistributedDataParallel in `model`, if any."""
+    return next((_compressing[part]() for part in model.modules() if part in _compressing), None)
 
 
 def _bucket_or_error(x: torch.Tensor, last_call: Future) -> torch.Tensor:

@@ -1,13 +1,14 @@
 """The set-ups of tests/torch/programs/lightning_set_ups.py, and what a resume of each gives."""
 
-PROMISED = "manual accumulation plain_loader injected acting_hook sums crash_after_step"
+PROMISED = "manual accumulation plain_loader injected acting_hook sums crash_after_step residuals"
 
 TWO_RANKS = """plateau one_cycle torchdata with_time injected_stateful moving_best
 plateau_by_steps max_steps early_stopping hpcai_loader frequent_validation
 sized_stream asynchronous injected_early injected_subset weighted subclass plain_workers
 plain_persistent mixed_loaders plain_accumulation injected_workers listed
 torchdata_fixed_samples torchdata_wrapped torchdata_weighted
-drawn_reloads drawn_stateful drawn_datamodule drawn_validation crash_after_validation"""
+drawn_reloads drawn_stateful drawn_datamodule drawn_validation crash_after_validation
+crash_with_residuals"""
 
 ONE_RANK = """accumulation_schedule torchdata_shuffle rare_validation no_validation
 manual_optimization bf16 limited_batches workers persistent_workers two_loaders reloads

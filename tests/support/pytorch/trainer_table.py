@@ -11,6 +11,7 @@ TABLE = {
     "bf16": None,
     "lora": None,
     "own_train": None,
+    "residuals": None,
     "no_saves": None,
     "save_only_model": None,
     "save_total_limit": None,

@@ -33,6 +33,7 @@ from torch.utils import data
 from torchdata import stateful_dataloader as torchdata
 
 import hpcai.data
+import hpcai.torch
 from hpcai.errors import UsageError
 from hpcai.run.queue import signals
 from hpcai.run.queue.requeue import RequeueGuard
@@ -396,6 +397,11 @@ class SetsAtBatchStart(Model):
         self.net[1].p = 0.2 * self.current_epoch
 
 
+class Compresses(Model):
+    def on_train_start(self):
+        hpcai.torch.hook(self.trainer.model, "int4", smallest=1)
+
+
 class GetsUsr2(Model):
     signal_number = signal.SIGUSR2
 
@@ -468,6 +474,8 @@ def set_ups(folder):
         "unfreezing": SetUp(Finetuned, callback=Unfreezes(), steps=(3, 4, 6, 7), twice=True),
         "sums": few(SumsOverEpochs, scheduler=plateau("loss"), steps=(4,), twice=True),
         "crash_after_step": crashing(SumsOverEpochs, shuffled, saving=each_step),
+        "residuals": few(Compresses, steps=(2,), twice=True),
+        "crash_with_residuals": crashing(Compresses, saving=each_step),
         "crash_with_hook": crashing(
             ActsAtEpochStart, lambda _: StatefulDataLoader(samples, 2, True), saving=each_step
         ),

@@ -21,6 +21,7 @@ import transformers
 import transformers.trainer
 from transformers.trainer_utils import get_last_checkpoint
 
+import hpcai.torch
 from hpcai.common import log
 from hpcai.run.queue import signals
 from hpcai.torch.backend import backends
@@ -125,6 +126,18 @@ class Crash(transformers.Trainer):
     def save_model(self, *args, **kwargs):
         super().save_model(*args, **kwargs)
         fail_in_cells_step(self.state)
+
+
+class Compresses(transformers.Trainer):
+    def __init__(self, *args, **kwargs):
+        super().__init__(*args, **kwargs)
+        callback = transformers.TrainerCallback()
+        callback.on_train_begin = self.add_hook
+        self.add_callback(callback)
+
+    def add_hook(self, *_, **__):
+        if RANKS > 1:
+            hpcai.torch.hook(self.model_wrapped, "int4", smallest=1)
 
 
 class Shrink(transformers.TrainerCallback):
@@ -339,6 +352,7 @@ def setups():
         "bf16": {"bf16": True},
         "lora": {"model": with_lora, "remove_unused_columns": False},
         "own_train": {"trainer": OwnTrain, "save_only_model": True},
+        "residuals": {"trainer": Compresses},
         "no_saves": {"save_strategy": "no"},
         "save_only_model": {"save_only_model": True, "save_steps": 3, "warmup_steps": 2},
         "save_total_limit": {"save_steps": 2, "save_total_limit": 1},
