@@ -8,6 +8,7 @@ place, since the program and its libraries hold references to them.
 from __future__ import annotations
 
 import contextlib
+import functools
 import random
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -113,20 +114,29 @@ def global_ones(on_gpu: bool = False) -> dict[str, Any]:
     return found
 
 
-def global_states() -> dict[str, Any]:
-    """Return the states of the global generators on the CPU."""
-    found = global_ones()
-    return {name: known.get_state(found[name]) for name in found if (known := type_of(found[name]))}
+def states_of(named: Mapping[Any, Any]) -> dict[Any, Any]:
+    """Return the states of those values that are generators."""
+    return {name: known.get_state(one) for name, one in named.items() if (known := type_of(one))}
 
 
-def set_global_states(states: Mapping[str, Any]) -> None:
-    """Continue from a result of `global_states`.
+def set_states(named: Mapping[Any, Any], states: Mapping[Any, Any]) -> None:
+    """Continue from a result of `states_of`.
 
     A generator without a state is left alone: PyTorch may have been imported only since then.
     """
-    for name, generator in global_ones().items():
+    for name, generator in named.items():
         if name in states and (known := type_of(generator)):
             known.set_state(generator, states[name])
+
+
+def global_states() -> dict[str, Any]:
+    """Return the states of the global generators on the CPU."""
+    return states_of(global_ones())
+
+
+def set_global_states(states: Mapping[str, Any]) -> None:
+    """Continue from a result of `global_states`."""
+    set_states(global_ones(), states)
 
 
 def of_gpus() -> Sequence[Any]:
@@ -149,13 +159,8 @@ def keep(generators: Iterable[Any]) -> Callable[[], None]:
     It undoes draws that an uninterrupted run would not make, such as those of a failed step, or of
     a loader that a resume starts once more.
     """
-    kept = [(known, one, known.get_state(one)) for one in generators if (known := type_of(one))]
-
-    def put_back() -> None:
-        for known, generator, state in kept:
-            known.set_state(generator, state)
-
-    return put_back
+    numbered = dict(enumerate(generators))
+    return functools.partial(set_states, numbered, states_of(numbered))
 
 
 def mixed(*numbers: int | str) -> int:

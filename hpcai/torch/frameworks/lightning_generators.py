@@ -10,8 +10,10 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.utils._pytree import tree_map_only
 
 from hpcai.errors import CheckpointError
+from hpcai.run.loaders.loader_parts import samplers_of
 from hpcai.run.tracked import generators
 from hpcai.torch.data import samplers
 
@@ -41,22 +43,16 @@ def of_loaders(loaders: list[Any]) -> ByName:
     """Return the generators of loaders, samplers, data sets and transforms, by their paths."""
     found, level = {}, {}
     for index, loader in enumerate(loaders):
-        sampler = samplers.unwrapped(outer_sampler(loader))
+        _, sampler = samplers_of(loader)
         level[f"loader {index}"] = getattr(loader, "generator", None)
         level[f"sampler {index}"] = getattr(getattr(loader, "sampler", None), "generator", None)
-        level[f"inner sampler {index}"] = getattr(sampler, "generator", None)
+        level[f"inner sampler {index}"] = getattr(samplers.unwrapped(sampler), "generator", None)
         level[str(index)] = loader
     for _ in range(SEARCH_DEPTH):
         found |= _only_generators(level)
         members = (_members(path, value).items() for path, value in level.items())
         level = dict(itertools.islice(itertools.chain(*members), SEARCH_WIDTH**2))
     return found
-
-
-def outer_sampler(loader: Any) -> Any:
-    """Return the sampler within a loader's batch sampler, or else the loader's own, or None."""
-    own = getattr(loader, "sampler", None)
-    return getattr(getattr(loader, "batch_sampler", None), "sampler", own)
 
 
 def _members(path: str, value: Any) -> ByName:
@@ -70,25 +66,11 @@ def _only_generators(values: ByName) -> ByName:
     return {name: value for name, value in values.items() if generators.type_of(value)}
 
 
-def states_of(named: ByName) -> ByName:
-    """Return the generators' states. That is cheap, unlike `encode`."""
-    return {
-        name: kind.get_state(one)
-        for name, one in named.items()
-        if (kind := generators.type_of(one))
-    }
-
-
 def encode(states: ByName) -> dict[str, str]:
     """Return states as short texts, since every rank reads those of all ranks."""
-    packed = {name: zlib.compress(repr(_literal(one)).encode()) for name, one in states.items()}
+    literals = tree_map_only((np.ndarray, torch.Tensor), lambda array: array.tolist(), states)
+    packed = {name: zlib.compress(repr(one).encode()) for name, one in literals.items()}
     return {name: base64.b64encode(one).decode() for name, one in packed.items()}
-
-
-def _literal(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {name: _literal(part) for name, part in value.items()}
-    return value.tolist() if isinstance(value, np.ndarray | torch.Tensor) else value
 
 
 def decode_into(named: ByName, texts: dict[str, str]) -> None:
@@ -104,5 +86,4 @@ def decode_into(named: ByName, texts: dict[str, str]) -> None:
         state = ast.literal_eval(unpacked.decode())
         if isinstance(named[name], torch.Generator):
             state = torch.tensor(state, dtype=torch.uint8, device="cpu")
-        kind: Any = generators.type_of(named[name])
-        kind.set_state(named[name], state)
+        generators.set_states(named, {name: state})

@@ -19,9 +19,11 @@ import torch
 from torch.utils import data
 from torch.utils._pytree import tree_leaves
 
+from hpcai.run.loaders.loader_parts import samplers_of
+from hpcai.run.tracked import generators
 from hpcai.torch.data import samplers
 from hpcai.torch.frameworks import lightning_generators
-from hpcai.torch.frameworks.lightning_generators import ByName, outer_sampler
+from hpcai.torch.frameworks.lightning_generators import ByName
 
 PYTORCH = data.DataLoader.__module__
 TORCHDATA = "torchdata.stateful_dataloader.stateful_dataloader"
@@ -75,7 +77,8 @@ def order_source(loader: Any) -> Any:
     outer = loader._index_sampler
     is_of_torchdata = type(outer).__module__ == samplers.TORCHDATA
     only_cuts = is_of_torchdata or _iterates_as(outer, data.BatchSampler)
-    return outer_sampler(loader) if only_cuts else outer
+    _, sampler = samplers_of(loader)
+    return sampler if only_cuts else outer
 
 
 class WatchedLoader:
@@ -173,7 +176,7 @@ class _Order:
     def _note_generators(self, saved: list[dict[str, str]]) -> None:
         if saved:
             lightning_generators.decode_into(self._named, saved.pop(0))
-        self._starts.append(lightning_generators.states_of(self._named))
+        self._starts.append(generators.states_of(self._named))
 
     def _checked(self, items: Iterator[Any], saved: list[dict[str, str]]) -> Iterator[Any]:
         self._note_generators(saved)

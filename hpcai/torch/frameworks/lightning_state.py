@@ -20,6 +20,7 @@ import torch.distributed as dist
 from torch.utils._pytree import tree_map_only
 
 from hpcai.errors import DataError
+from hpcai.run.loaders.loader_parts import has_workers
 from hpcai.run.tracked import generators
 from hpcai.torch.data import StatefulDataLoader
 from hpcai.torch.data.batch_sampler import ResumableBatches
@@ -137,16 +138,19 @@ class FitNotes:
         A restart calls the hook again, and must draw the same data, such as an epoch's negatives.
         """
         if is_supported(self.trainer) and self._is_reload_due(hook):
-            named = lightning_generators.of_program(self.trainer)
-            self._before_hook[hook] = lightning_generators.states_of(named)
-            self._datamodules[hook] = self._datamodule_state()
+            self._note_data(hook)
+
+    def _note_data(self, hook: str) -> None:
+        named = lightning_generators.of_program(self.trainer)
+        self._before_hook[hook] = generators.states_of(named)
+        self._datamodules[hook] = self._datamodule_state()
 
     def note_epoch_start(self, state: FitState | None) -> None:
         """Call this before `on_train_epoch_start`. A resume's hooks draw what they had drawn."""
         if state and state["within_epoch"] and state["world_size"] == self.trainer.world_size:
             texts = self._own(state).get("reload_generators", {}).get(EPOCH_START, {})
             lightning_generators.decode_into(self._generators(), texts)
-        self._before_hook[EPOCH_START] = lightning_generators.states_of(self._generators())
+        self._before_hook[EPOCH_START] = generators.states_of(self._generators())
         self.attributes.before_hooks()
 
     def _is_reload_due(self, hook: str) -> bool:
@@ -163,9 +167,7 @@ class FitNotes:
         trainer, loop = self.trainer, self._loop
         states, positions = self._positions(within_epoch and self._has_batches_left())
         own: RankFitState = {
-            "generators": lightning_generators.encode(
-                lightning_generators.states_of(self._generators())
-            ),
+            "generators": lightning_generators.encode(generators.states_of(self._generators())),
             "reload_generators": {
                 name: lightning_generators.encode(noted)
                 for name, noted in self._before_hook.items()
@@ -194,10 +196,7 @@ class FitNotes:
             "datamodules": dict(self._datamodules),
             "repeated_epoch": self.repeated_epoch,
             "residuals": compression.state_dict() if compression else {},
-            "has_validation_workers": [
-                getattr(loader, "_iterator", None) is not None
-                for loader in loaders_of(loop.epoch_loop.val_loop)
-            ],
+            "has_validation_workers": list(map(has_workers, loaders_of(loop.epoch_loop.val_loop))),
             "ranks": _gather(trainer, own),
         }
 
@@ -254,9 +253,7 @@ class FitNotes:
                 progress.completed = epoch
                 if earlier := state.get("datamodules", {}).get(hook):
                     trainer.datamodule.load_state_dict(earlier)
-            # For another preemption.
-            self._before_hook[hook] = lightning_generators.states_of(named)
-            self._datamodules[hook] = self._datamodule_state()
+            self._note_data(hook)  # for another preemption
             loop._combined_loader = None
             loop.setup_data()
 

@@ -6,8 +6,8 @@ import inspect
 from collections.abc import Iterator
 from typing import Any
 
+from hpcai.run.loaders.loader_parts import samplers_of
 from hpcai.torch.data import StatefulDataLoader, samplers
-from hpcai.torch.frameworks.lightning_generators import outer_sampler
 from hpcai.torch.frameworks.lightning_loaders import keeps_order, loaders_of
 from hpcai.torch.frameworks.lightning_state import is_a, is_supported
 
@@ -57,7 +57,7 @@ def unsaved_state(trainer: Any) -> Iterator[str]:
 
 def _unsaved_parts(loader: Any) -> Iterator[str]:
     dataset = getattr(loader, "dataset", None)
-    parts = [samplers.unwrapped(outer_sampler(loader)), getattr(loader, "batch_sampler", None)]
+    parts = list(map(samplers.unwrapped, samplers_of(loader)))
     if not is_a(dataset, "IterableDataset"):  # a stream's state is its position, which is replayed
         parts.append(dataset)
     for part in filter(samplers.has_own_state, parts):

@@ -17,6 +17,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 from hpcai.common.batch_job import batch_job
 from hpcai.errors import UsageError
+from hpcai.run.loaders.loader_parts import attributes_of, has_workers
 from hpcai.run.queue.continuation import is_asked_by_variable
 from hpcai.run.tracked import generators
 from hpcai.torch.frameworks.trainer_checkpoints import RESIDUALS, is_readable
@@ -80,9 +81,7 @@ class EpochCallback(TrainerCallback):
         """Note what decides the epoch's order. At a resume, first put it back."""
         if saved := self.resumed:
             state.epoch //= 1  # as the hooks saw it the first time
-            for name, (known, generator) in self._generators().items():
-                if name in saved["generators"]:
-                    known.set_state(generator, saved["generators"][name])
+            generators.set_states(self._generators(), saved["generators"])
             if saved["seed"] is not None:  # the program may choose a new one at each start
                 self._sampler.initial_seed = saved["seed"]
         self._note_order()
@@ -143,18 +142,15 @@ class EpochCallback(TrainerCallback):
             torch.save(self.notes, folder / EPOCH_FILE.format(args.process_index))
 
     def _note_order(self) -> None:
-        states = {name: known.get_state(one) for name, (known, one) in self._generators().items()}
+        states = generators.states_of(self._generators())
         # `weights_only` refuses numpy's arrays.
         self.notes["generators"] = tree_map_only(np.ndarray, np.ndarray.tolist, states)
         self.notes["seed"] = getattr(self._sampler, "initial_seed", None)
-        self.notes["had_workers"] = getattr(self._loader, "_iterator", None) is not None
+        self.notes["had_workers"] = has_workers(self._loader)
 
-    def _generators(self) -> dict[str, tuple[generators.GeneratorType, Any]]:
-        """Return the global generators and the sampler's own."""
-        found = getattr(self._sampler, "__dict__", {}) | generators.global_ones()
-        return {
-            name: (known, one) for name, one in found.items() if (known := generators.type_of(one))
-        }
+    def _generators(self) -> dict[str, Any]:
+        """Return the global generators, and the sampler's attributes, which may be some."""
+        return attributes_of(self._sampler) | generators.global_ones()
 
 
 def _read(checkpoint: str, rank: int) -> dict[str, Any] | None:
