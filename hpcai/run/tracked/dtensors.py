@@ -149,7 +149,7 @@ def templates(tree: StateNode, name: str) -> dict[str, Any]:
     found = within(tree, name)
     for path, node in nodes(tree, name):
         if kinds.is_optimizer(node.source):
-            parameters = (x for group in node.source.param_groups for x in group["params"])
+            parameters = kinds.parameters_of(node.source)
             found |= {f"{path}['state_dict']['state'][{n}]": x for n, x in enumerate(parameters)}
     return found
 

@@ -121,7 +121,7 @@ class RankGpus:
         parameters = dtensors.templates(current, name)
         for path, node in present.items():
             if kinds.is_optimizer(node.source):
-                self._optimizers[path] = [x.device for x in _parameters(node.source)]
+                self._optimizers[path] = [x.device for x in kinds.parameters_of(node.source)]
 
         # Lazy, so that a resume without arrays of a GPU does not initialize CUDA.
         @functools.cache
@@ -163,14 +163,14 @@ class RankGpus:
         for path, node in _all_nodes(trees):
             if kinds.is_optimizer(node.source):
                 yield from (
-                    (x.device.index, "torch") for x in _parameters(node.source) if x.is_cuda
+                    (x.device.index, "torch") for x in kinds.parameters_of(node.source) if x.is_cuda
                 )
             elif _gpu_of(node) >= 0 and path not in self._made and not path.startswith(optimizers):
                 yield _gpu_of(node), node.library_name
 
     def _follow_parameters(self, path: str, optimizer: Any) -> None:
         """Load an optimizer's state again if its parameters have moved, which moves the state."""
-        devices = [x.device for x in _parameters(optimizer)]
+        devices = [x.device for x in kinds.parameters_of(optimizer)]
         if devices != self._optimizers[path]:
             self._optimizers[path] = devices
             # ZeroRedundancyOptimizer's own `state_dict` fails unless all ranks have gathered it.
@@ -220,7 +220,3 @@ def _gpu_of(node: StateNode) -> int:
 def _all_nodes(trees: Mapping[str, StateNode]) -> Iterator[tuple[str, StateNode]]:
     for name, tree in trees.items():
         yield from nodes(tree, name)
-
-
-def _parameters(optimizer: Any) -> Iterator[Any]:
-    return (x for group in optimizer.param_groups for x in group["params"])

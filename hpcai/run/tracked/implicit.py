@@ -181,8 +181,7 @@ class ImplicitState:
 
     def saved_member(self, saved: SavedState, name: str) -> Any:
         """Return a checkpoint's member, such as one of `of_feeds`, or else {}. Collective."""
-        members = saved.records(NAME)[0].tree.members if NAME in saved.index else {}
-        return kinds.restore(None, members.get(name, _NOTHING))
+        return kinds.restore(None, _saved_tree(saved, name))
 
     def mark(self, place: str, saved: SavedState | None) -> None:
         """Note the generators at an epoch's start, or at the end of a loop within the epoch.
@@ -192,9 +191,8 @@ class ImplicitState:
         a shuffle or a fold's split. Collective only with `saved`.
         """
         key = f"{MARK}{place}"
-        if saved is not None and NAME in saved.index:
-            streams = saved.records(NAME)[0].tree.members.get(key, _NOTHING)
-            self._set_generators(self._by_number(streams).members)
+        if saved is not None:
+            self._set_generators(self._by_number(_saved_tree(saved, key)).members)
         self._marks[key] = self._drawn()
 
     def forget_marks(self, place: str) -> None:
@@ -213,11 +211,10 @@ class ImplicitState:
         They get the streams from the end of the loop before the checkpoint's loop. So the code
         between those two loops, such as an epoch's shuffle, draws the same numbers again.
         """
-        if NAME in saved.index:
-            # Read at the first skipped loop only. The others get the same streams.
-            if self.streams is _NOTHING:
-                self.streams = self._by_number(saved.records(NAME)[0].tree.members["before"])
-            self._set_generators(self.streams.members)
+        # Read at the first skipped loop only. The others get the same streams.
+        if self.streams is _NOTHING:
+            self.streams = self._by_number(_saved_tree(saved, "before"))
+        self._set_generators(self.streams.members)
 
     def restore(self, saved: SavedState, ranks: StateRanks, is_branch: bool) -> None:
         """Continue from a checkpoint. Collective.
@@ -383,6 +380,12 @@ class ImplicitState:
 def digest_of(value: Any) -> str:
     """Return a digest of a value, such as a random generator."""
     return digest_of_tree(kinds.describe(value, ""))
+
+
+def _saved_tree(saved: SavedState, key: str) -> StateNode:
+    """Return a member of a checkpoint's implicit state; an empty dict without one. Collective."""
+    members = saved.records(NAME)[0].tree.members if NAME in saved.index else {}
+    return members.get(key, _NOTHING)
 
 
 def _of_gpus(names: Iterable[Any]) -> list[str]:

@@ -223,7 +223,7 @@ def _children(pytree: Any) -> tuple[dict[Hashable, Any], Any]:
     children, definition = tree_util.tree_flatten_with_path(
         pytree, is_leaf=lambda node: node is not pytree
     )
-    # `keystr` writes an attribute as ".weight". unsaved.py looks a child up by the plain name.
+    # `keystr` writes an attribute as ".weight". Checkpoints hold the plain name.
     return {tree_util.keystr(path).lstrip("."): child for path, child in children}, definition
 
 
@@ -318,6 +318,11 @@ def is_optimizer(value: Any) -> bool:
     return arrays.is_subclass(type(value), "torch.optim", "Optimizer")
 
 
+def parameters_of(optimizer: Any) -> list[Any]:
+    """Return an optimizer's parameters, in the order in which its state dict numbers them."""
+    return [x for group in optimizer.param_groups for x in group["params"]]
+
+
 def is_zero_optimizer(value: Any) -> bool:
     """Return whether a value is an optimizer of which each rank has some parameters' state."""
     return arrays.is_subclass(type(value), "torch.distributed.optim", "ZeroRedundancyOptimizer")
@@ -388,9 +393,7 @@ def _split_object(value: Any) -> Parts:
     members: dict[Hashable, Any] = {"state_dict": _state_dict(value)}
     if is_optimizer(value):
         # load_state_dict matches an optimizer's state to the parameters by position, unchecked.
-        members[PARAMETERS] = [
-            str(tuple(x.shape)) for group in value.param_groups for x in group["params"]
-        ]
+        members[PARAMETERS] = [str(tuple(x.shape)) for x in parameters_of(value)]
     return None, members
 
 

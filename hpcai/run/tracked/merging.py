@@ -20,7 +20,7 @@ from hpcai.errors import CheckpointError
 from hpcai.run.tracked import arrays
 from hpcai.run.tracked.generators import NewSeed
 from hpcai.run.tracked.group import StateRanks
-from hpcai.run.tracked.kinds import DICTS, KINDS, LOADER
+from hpcai.run.tracked.kinds import DICTS, KINDS, LOADER, parameters_of
 from hpcai.run.tracked.tree import (
     ARRAY,
     PLAIN,
@@ -29,7 +29,9 @@ from hpcai.run.tracked.tree import (
     digest_of_all,
     digest_of_text,
     digests,
+    on_host,
     path_of,
+    with_nodes,
 )
 
 UNCHANGED = StateNode("unchanged", members={})
@@ -97,16 +99,16 @@ def reseed(tree: StateNode, path: str, occasion: str, rank: int) -> StateNode:
     repeat theirs. The seeds depend on the saved state, the path and `occasion`, which differs
     between the resumes of a run, so a resume is deterministic.
     """
-    if is_random(tree):
-        digest = digest_of_text(f"{digest_of_all(digests(tree, path))} {occasion}")
+
+    def reseeded(path: str, node: StateNode) -> StateNode:
+        if not is_random(node):
+            return node
+        digest = digest_of_text(f"{digest_of_all(digests(node, path))} {occasion}")
         seed = int(digest[:_SEED_DIGITS], 16)
         # Adding the rank changes the low bits, which all generators use.
-        return tree._replace(content=NewSeed(seed + rank))
-    members = {
-        key: reseed(member, path_of(path, key), occasion, rank)
-        for key, member in tree.members.items()
-    }
-    return tree._replace(members=members)
+        return node._replace(content=NewSeed(seed + rank))
+
+    return with_nodes(tree, path, reseeded)
 
 
 def sum_trees(trees: Sequence[StateNode], like: StateNode, name: str) -> StateNode:
@@ -119,7 +121,7 @@ def sum_trees(trees: Sequence[StateNode], like: StateNode, name: str) -> StateNo
     """
     total = _merge_all([_begin_merge(tree, name, ()) for tree in trees], "sum", name)
     if total is None:
-        total = _with_zeros(_begin_merge(like, name, ()))
+        total = with_nodes(_begin_merge(like, name, ()), name, _zeroed)
     # Members that are not summed, such as a loader, come from a tree that this rank takes over.
     form = trees[0] if trees else like
     return _finish_merge(total, form)
@@ -163,13 +165,13 @@ def broadcast_first(ranks: StateRanks, tree: StateNode) -> StateNode:
     return ranks.on_all(lambda: _finish_merge(root_tree, tree))
 
 
-def _without_sources(node: StateNode) -> StateNode:
+def _without_sources(tree: StateNode) -> StateNode:
     """Return a tree that can be sent: with numpy arrays, without generators and source objects."""
-    if is_random(node):
-        return UNCHANGED
-    content = arrays.host(node.content) if node.kind == ARRAY else node.content
-    members = {key: _without_sources(member) for key, member in node.members.items()}
-    return StateNode(node.kind, content, members, source=None, traits=node.traits)
+
+    def sendable(path: str, node: StateNode) -> StateNode:
+        return UNCHANGED if is_random(node) else node._replace(source=None)
+
+    return with_nodes(on_host(tree), "", sendable)
 
 
 def _merge_all(trees: Sequence[StateNode], rule: str, name: str) -> StateNode | None:
@@ -279,13 +281,11 @@ def _merge_error(path: str, rule: str, a: str, b: str) -> CheckpointError:
     )
 
 
-def _with_zeros(node: StateNode) -> StateNode:
-    """Return a tree of PartialMerges with all their values set to zero."""
-    content = node.content
-    if isinstance(content, PartialMerge):
-        content = content._replace(values=np.zeros_like(content.values))
-    members = {key: _with_zeros(member) for key, member in node.members.items()}
-    return node._replace(content=content, members=members)
+def _zeroed(path: str, node: StateNode) -> StateNode:
+    """Return a node with the values of its PartialMerge set to zero."""
+    if not isinstance(node.content, PartialMerge):
+        return node
+    return node._replace(content=node.content._replace(values=np.zeros_like(node.content.values)))
 
 
 def _finish_merge(node: StateNode, like: StateNode | None) -> StateNode:
@@ -333,10 +333,9 @@ def repartition(
     So their state moves, and is not merged. `trees` are those of the former ranks that this rank
     has read. `like` gives all but the state, such as the learning rates. Collective.
     """
-    groups = optimizer.optim.param_groups
-    own = [optimizer._param_to_index[x] for group in groups for x in group["params"]]
+    own = [optimizer._param_to_index[x] for x in parameters_of(optimizer.optim)]
     read = {
-        index: _picklable(node)
+        index: _without_sources(node)
         for tree in trees
         for index, node in tree.members["state_dict"].members["state"].members.items()
     }
@@ -349,8 +348,3 @@ def repartition(
     return like._replace(
         members={**like.members, "state_dict": state_dict._replace(members=members)}
     )
-
-
-def _picklable(node: StateNode) -> StateNode:
-    """Return a tree with real dicts as members, since pickle refuses the read-only NO_MEMBERS."""
-    return node._replace(members={key: _picklable(member) for key, member in node.members.items()})

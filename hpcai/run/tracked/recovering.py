@@ -176,8 +176,7 @@ def _parameters(node: StateNode) -> Iterator[Any]:
     if kinds.is_module(source):
         yield from source.parameters()
     elif kinds.is_optimizer(source):
-        for group in source.param_groups:
-            yield from group["params"]
+        yield from kinds.parameters_of(source)
     elif node.kind == ARRAY and node.library_name == "torch" and source.is_leaf:
         yield source
     else:

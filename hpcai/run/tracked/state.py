@@ -27,7 +27,7 @@ from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm import Communicator, votes
 from hpcai.common import log
 from hpcai.common.log import advisory
-from hpcai.common.text import counted, name_list, one_line
+from hpcai.common.text import name_list, one_line
 from hpcai.common.xp import Array, bfloat16
 from hpcai.errors import CheckpointError, HpcaiError, UsageError
 from hpcai.reduce import GradientReducer
@@ -275,7 +275,7 @@ class TrackedState:
         self.note_restored()
         # A reducer's tree is made of what it saves, and has no objects of the program to watch.
         names = [name for name in self.values if self._declarations[name].spread != "a reducer"]
-        trees = self.ranks.on_all(lambda: {name: self._tree(name) for name in sorted(names)})
+        trees = self._trees(names)
         self.gpus.begin_loop(trees)
         self.implicit.watch(trees, is_in_epoch)
         # Within an epoch, the marks of implicit.py set the generators instead.
@@ -290,7 +290,7 @@ class TrackedState:
         saved = resumed if reader is None else SavedState(reader, self.ranks)
         other = Resumption(saved, self.ranks, self.gpus, fits=True)
         self.note_restored()
-        trees = self.ranks.on_all(lambda: {name: self._tree(name) for name in sorted(self.values)})
+        trees = self._trees(self.values)
         other.note_dtensors(trees)
         for name, tree in trees.items():
             stays = name not in saved.index or other.is_of_later_object(name, tree)
@@ -367,7 +367,7 @@ class TrackedState:
 
     def all_digests(self) -> set[str]:
         """Return a digest of each array that a checkpoint would hold now. Collective."""
-        trees = self.ranks.on_all(lambda: [self._tree(name) for name in sorted(self.values)])
+        trees = self._trees(self.values).values()
         return {_digest(x) for tree in trees for x in array_leaves(tree, "").values()}
 
     def equals(self, name: str, value: Any) -> bool:
@@ -617,10 +617,8 @@ class TrackedState:
             # parameters are meant to be equal.
             if declared.declaration.merge != "mean":
                 continue
-            parameters = {}
-            if hasattr(declared.value, "named_parameters"):
-                for key, parameter in declared.value.named_parameters():
-                    parameters[f"{name}.{key}"] = parameter
+            named = getattr(declared.value, "named_parameters", list)()
+            parameters = {f"{name}.{key}": parameter for key, parameter in named}
             self.ranks.comm.require_same(
                 "use the same seed on all ranks, or comm.broadcast", **parameters
             )
@@ -643,25 +641,21 @@ class TrackedState:
         """Check a value against its declaration, and return its tree. Raises: UsageError."""
         comm = self.ranks.comm
         self.gpus.wait()  # a `state_dict` may read its tensors, as GradScaler's does
-        if declaration.spread == "a reducer":
-            if not isinstance(value, GradientReducer):
-                raise UsageError(
-                    f"{name}: expected a GradientReducer, as track got first, got "
-                    f"{type(value).__name__}"
-                )
-            # The reducer deals its saved residuals out by its own ranks, and records are stored by
-            # the run's.
-            if not _has_same_ranks(value.comm, comm):
-                raise UsageError(
-                    f"{name}: expected a reducer of the run's {counted(comm.size, 'rank')}, got "
-                    "one of other ranks; give both the same comm"
-                )
-            return kinds.describe(reducers.stored(value.save()), name)
-        if is_sharded_object(value) and not _has_same_ranks(value.comm, comm):
+        is_reducer = declaration.spread == "a reducer"
+        if is_reducer and not isinstance(value, GradientReducer):
+            raise UsageError(
+                f"{name}: expected a GradientReducer, as track got first, got "
+                f"{type(value).__name__}"
+            )
+        # Such an object divides its state by its own ranks, but a checkpoint goes by the run's.
+        own = value.comm if is_reducer or is_sharded_object(value) else comm
+        if (own.rank, own.size) != (comm.rank, comm.size):
             raise UsageError(
                 f"{name}: expected state of the run's ranks, got state of other ranks; give both "
                 "the same comm"
             )
+        if is_reducer:
+            return kinds.describe(reducers.stored(value.save()), name)
         tree = kinds.describe(value, name)
         # A DTensor's placements already say how it is spread.
         if declaration.spread != "replicated" and dtensors.within(tree, name):
@@ -681,11 +675,13 @@ class TrackedState:
     def _tree(self, name: str) -> StateNode:
         return self._describe(name, self.values[name], self._declarations[name])
 
+    def _trees(self, names: Collection[str]) -> dict[str, StateNode]:
+        """Return the present trees of these names, sorted. Collective."""
+        return self.ranks.on_all(lambda: {name: self._tree(name) for name in sorted(names)})
+
     def _digests_of(self, names: Collection[str]) -> dict[str, str]:
         """Return a digest of this rank's value of each of these names. Collective."""
-        return self.ranks.on_all(
-            lambda: {name: digest_of_tree(self._tree(name)) for name in sorted(names)}
-        )
+        return {name: digest_of_tree(tree) for name, tree in self._trees(names).items()}
 
     def _find_nan(self, step: int, trees: dict[str, StateNode]) -> bool:
         """Return whether an array has a NaN on any rank, and warn if that is new. Collective.
@@ -754,10 +750,6 @@ def _digest(value: Any) -> str:
         return implicit.digest_of(value)
     except UsageError:
         return ""
-
-
-def _has_same_ranks(a: Communicator, b: Communicator) -> bool:
-    return a.rank == b.rank and a.size == b.size
 
 
 def _has_nan(x: Array) -> bool:

@@ -86,28 +86,37 @@ def array_leaves(tree: StateNode, path: str) -> dict[str, Any]:
     return {node_path: found[node_path] for node_path in sorted(found)}
 
 
+def with_nodes(
+    tree: StateNode, path: str, change: Callable[[str, StateNode], StateNode]
+) -> StateNode:
+    """Return a tree with change(path, node) in place of each node, parents first.
+
+    All its members are real dicts, since pickle refuses the read-only NO_MEMBERS.
+    """
+    node = change(path, tree)
+    members = {
+        key: with_nodes(member, path_of(path, key), change) for key, member in node.members.items()
+    }
+    return node._replace(members=members)
+
+
 def with_arrays(tree: StateNode, path: str, change: Callable[[str, Any], Any]) -> StateNode:
     """Return a tree with change(path, array) in place of each array."""
-    if tree.kind == ARRAY:
-        return tree._replace(content=change(path, tree.content))
-    if not tree.members:
-        return tree
-    members = {
-        key: with_arrays(member, path_of(path, key), change) for key, member in tree.members.items()
-    }
-    return tree._replace(members=members)
+
+    def changed(path: str, node: StateNode) -> StateNode:
+        return node._replace(content=change(path, node.content)) if node.kind == ARRAY else node
+
+    return with_nodes(tree, path, changed)
 
 
 def with_traits(tree: StateNode, path: str, trait: Callable[[str, StateNode], str]) -> StateNode:
     """Return a tree in which each array also has trait(path, node), unless that is empty."""
-    if tree.kind == ARRAY and (added := trait(path, tree)):
-        return tree._replace(traits=(*tree.traits, added))
-    if not tree.members:
-        return tree
-    members = {
-        key: with_traits(member, path_of(path, key), trait) for key, member in tree.members.items()
-    }
-    return tree._replace(members=members)
+
+    def changed(path: str, node: StateNode) -> StateNode:
+        added = node.kind == ARRAY and trait(path, node)
+        return node._replace(traits=(*node.traits, added)) if added else node
+
+    return with_nodes(tree, path, changed)
 
 
 def on_host(tree: StateNode) -> StateNode:

@@ -181,7 +181,7 @@ def test_a_reducer_goes_on_among_the_survivors():
         ),
         (
             lambda comm: hpcai.GradientReducer(threads.alone()),
-            "x: expected a reducer of the run's 2 ranks",
+            "x: expected state of the run's ranks",
         ),
     ],
 )
