@@ -203,10 +203,6 @@ class LoopProgram:
             is_repeated = self.loops.is_catching_up and self.loops.calls and not is_counter
             if not is_repeated or tracked.equals(name, value):
                 tracked.replace(name, value)
-                continue
-            # Within an epoch, the value may have been computed from the state of its middle.
-            if self.outer:
-                tracked.warn_unless_reset(name, value)
 
     def require_read(self, names: Iterable[str]) -> None:
         """Raise UsageError if one of these names gets a value that ignores the restored one.
@@ -605,7 +601,7 @@ class LoopProgram:
         # may read the name by `run[name]`, and `require_read` refuses the others.
         exempt = {*self.unread, *self.forgotten.tracked_variables.read_by_name}
         variables = {name: x for name, x in variables.items() if is_later and name not in exempt}
-        self.tracked.seal(variables, bool(job.source.origin), bool(self.outer))
+        self.tracked.seal(variables, bool(job.source.origin))
         put_back()
         # If the loops never drew from the global generators, the resume has changed no shuffle.
         if may_skip_batches and self.tracked.implicit.streams.members and forgotten.zips(caller):

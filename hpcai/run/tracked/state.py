@@ -86,13 +86,11 @@ class _Restored(NamedTuple):
     """What `seal` needs to find and undo changes to a restored name.
 
     `tree` is the program's tree before the resume. `digests` has the value's digest after the
-    resume, and then at the next loop. `first_digest` is the digest before the resume; it is empty
-    for objects such as models.
+    resume, and then at the next loop.
     """
 
     tree: StateNode
     digests: list[str]
-    first_digest: str
 
 
 class TrackedState:
@@ -189,15 +187,6 @@ class TrackedState:
             objects = structure.objects_of(trees[name])
             self._initial[name] = InitialStructure(current, list(distinct), objects, settings)
 
-        # Take these before the restore overwrites the arrays (see `warn_unless_reset`). Objects are
-        # left out: setting an optimizer's rate in each epoch is harmless, but is no reset to the
-        # first value, and would get that warning.
-        first_digests = {
-            name: digest_of_tree(trees[name])
-            for name in restorations
-            if all(node.kind != kinds.OBJECT for _, node in nodes(trees[name], name))
-        }
-
         # Every name has passed its checks, so a checkpoint that does not fit has changed nothing.
         def restore_all() -> dict[str, Any]:
             return {name: _apply(name, restoration) for name, restoration in restorations.items()}
@@ -225,7 +214,7 @@ class TrackedState:
             # Digests cover only a rank's shard, so `seal` would take the move for a change.
             self._restored[name].digests[:] = self._digests_of([name]).values()
         for name, digest in self._digests_of(restored).items():
-            self._restored[name] = _Restored(trees[name], [digest], first_digests.get(name, ""))
+            self._restored[name] = _Restored(trees[name], [digest])
         return {
             name: bool(array_leaves(trees[name], name))
             and digest_of_tree(trees[name]) != self._restored[name].digests[0]
@@ -307,14 +296,12 @@ class TrackedState:
 
         A run's checkpoint already includes what the program does to its weights there.
         """
-        tree, (restored, at_first_loop), _ = self._restored[name]
+        tree, (restored, at_first_loop) = self._restored[name]
         has_state = array_leaves(tree, name) or merging.is_random(tree)
         has_settings = is_branch or kinds.is_optimizer(self.values[name]) or not has_state
         return has_settings and at_first_loop != restored
 
-    def seal(
-        self, variables: Mapping[str, Any] = {}, is_branch: bool = False, is_in_epoch: bool = False
-    ) -> None:
+    def seal(self, variables: Mapping[str, Any] = {}, is_branch: bool = False) -> None:
         """End the resume, if there is one, at the loop of its checkpoint. Collective.
 
         `variables` are those that must hold the restored values. `is_branch`: global generators
@@ -339,7 +326,7 @@ class TrackedState:
                     self._initial[name].objects,
                     resumption.saved.path,
                 )
-            self._undo_repeated_changes(variables, is_in_epoch, is_branch)
+            self._undo_repeated_changes(variables, is_branch)
             self.implicit.restore(resumption.saved, self.ranks, is_branch)
             self.gpus.end_resume()
             # A name stays rebound in later checkpoints, even if this start never rebinds it.
@@ -373,7 +360,7 @@ class TrackedState:
     def equals(self, name: str, value: Any) -> bool:
         """Return whether a value has the content of a name's present one. Not collective.
 
-        While a resume catches up, an equal value may replace the restored one without a warning.
+        While a resume catches up, an equal value may replace the restored one.
         """
         # The program may have wrapped the value in `per_rank` or `sharded` again.
         value = _as_declared(value, None).value
@@ -409,16 +396,14 @@ class TrackedState:
             if hasattr(loader, "remaining") and not loader.remaining():
                 loader.set_epoch(loader.epoch + 1)
 
-    def _undo_repeated_changes(
-        self, variables: Mapping[str, Any], is_in_epoch: bool, is_branch: bool
-    ) -> None:
+    def _undo_repeated_changes(self, variables: Mapping[str, Any], is_branch: bool) -> None:
         """Restore the names again that the code between finished loops has changed. Collective.
 
         The checkpoint includes those changes, so they would apply twice. A new setting stays.
         """
         comm = self.ranks.comm
         for name, present in self._digests_of(self._restored).items():
-            tree, (restored, at_first_loop), _ = self._restored[name]
+            tree, (restored, at_first_loop) = self._restored[name]
             value = self.values[name]
             is_meant = present == restored or self._has_new_setting(name, is_branch)
             # The ranks vote, because restoring is collective and per-rank state may change on only
@@ -427,10 +412,6 @@ class TrackedState:
             if not votes.any_true(comm, present != restored) or merging.is_random(tree):
                 pass
             elif votes.any_true(comm, present != at_first_loop or not is_meant):
-                # Within an epoch, the repeated code has computed with values from the epoch's
-                # middle, where its first run had those of the epoch's start.
-                if is_in_epoch:
-                    self.warn_unless_reset(name, value)
                 self._restore_again(name)
                 # A value that cannot be restored in place has kept the change.
                 if self._digests_of([name])[name] != restored:
@@ -470,22 +451,6 @@ class TrackedState:
         # A key of JAX that was split once more only gives other random numbers.
         is_key = merging.is_random(trees[1]) or restored == {name: "an array of uint32 (2)"}
         return own == restored and not is_key and not self.equals(name, variable)
-
-    @advisory()
-    def warn_unless_reset(self, name: str, value: Any) -> None:
-        """Warn of a value that the code before an epoch's loop has computed again in a resume.
-
-        Setting a name back to its first value, as a sum to 0, is harmless. Any other value may have
-        been computed from the state of the middle of the epoch.
-        """
-        first = self._restored[name].first_digest if name in self._restored else ""
-        # "" means that no first value is known: the name was not restored, or has an object.
-        if first not in ("", _digest(_as_declared(value, None).value)):
-            self._warn(
-                f"Your code before this epoch's inner loop changes {name}, and the resume ran that "
-                f"code a second time. {name} is reset to the checkpoint's value, but other values "
-                "computed from it there may be wrong. Move the change after the inner loop."
-            )
 
     def _restore_again(self, name: str) -> None:
         """Restore a name once more, into the objects that `track` got. Collective."""

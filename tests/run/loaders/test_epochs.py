@@ -322,13 +322,6 @@ def decays_before_the_loop(run, make):
         [make(rate[0]) for _ in run.batches([1, 2])]
 
 
-def splits_a_key(run, make):
-    key = run.track(key=1)
-    for _ in run.epochs(2):
-        key = run.track(key=key + 1)
-        [make(key) for _ in run.batches([1, 2])]
-
-
 def resets_by_assignment(run, make):
     total = run.track(total=0)
     for _ in run.epochs(2):
@@ -378,7 +371,6 @@ def breaks_before_the_loop(run, make):
 @pytest.mark.parametrize(
     "body, words",
     [
-        (splits_a_key, "inner loop changes key"),
         (counts_from_now, "not from run.step"),
         (shuffles_in_place, "may repeat and skip samples"),
         (forgets_its_best, "No checkpoint holds best"),
