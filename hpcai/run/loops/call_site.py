@@ -17,7 +17,7 @@ import os
 import sys
 import traceback
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import PurePath
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
@@ -52,6 +52,14 @@ def stack_of(caller: FrameType) -> CallStack:
     return {(id(frame), frame.f_code): line for frame, line in traceback.walk_stack(caller)}
 
 
+def frames_of(caller: FrameType, entered: CallStack) -> Iterator[FrameType]:
+    """Yield a frame and its callers, up to that of `with Run`, whose stack is `entered`."""
+    for frame, _ in traceback.walk_stack(caller):
+        yield frame
+        if (id(frame), frame.f_code) in entered:
+            return
+
+
 def of_loop(caller: FrameType, entered: CallStack) -> LoopSite:
     """Return the site of the loop that a frame calls. `entered` is the stack of `with Run`.
 
@@ -60,16 +68,14 @@ def of_loop(caller: FrameType, entered: CallStack) -> LoopSite:
     """
     place = ""
     values: list[Any] = []
-    for frame, line in traceback.walk_stack(caller):
+    for frame in frames_of(caller, entered):
         code = frame.f_code
         # Every second byte is an opcode. Without arguments and line numbers, the place survives new
         # comments and renamed variables.
         place = f"{zlib.crc32(code.co_code[::2])}@{frame.f_lasti}/{place}"
-        with_line = entered.get((id(frame), code))
-        names = _for_variables(code, with_line or code.co_firstlineno, frame.f_lasti, line)
+        first_line = entered.get((id(frame), code), code.co_firstlineno)
+        names = _for_variables(code, first_line, frame.f_lasti, frame.f_lineno)
         values += map(variables_of(frame).get, names)
-        if with_line:
-            break
     # Exactly `int`: counters are stored as JSON, which takes no numpy integer, and form ranges.
     outer = [value for value in values if type(value) is int]
     labels = [str(value) for value in values if isinstance(value, str | np.integer)]

@@ -233,13 +233,11 @@ class EpochLoop:
 
     def _digest_with(self, digest: str, item: Any) -> str:
         """Chain an item to a digest, so that one string of constant size covers items and order."""
-        return checksum(ascii([digest, label(item, self.items[0], _members)]).encode())
+        return checksum(ascii([digest, _label(item, self.items[0])]).encode())
 
 
-def label(item: Any, first: Any, members_of: Callable[[Any], Iterable[Any] | None]) -> Any:
+def _label(item: Any, first: Any) -> Any:
     """Return what tells an item from others, and is the same in each start.
-
-    `members_of(item)` returns the members of a container, and None for other items.
 
     A path counts from the folder of the matching path in `first`, the list's first item, so that
     the data's directory may move. Unknown objects give "", since their `repr` may hold an address.
@@ -249,10 +247,10 @@ def label(item: Any, first: Any, members_of: Callable[[Any], Iterable[Any] | Non
         anchor = first if isinstance(first, (str, os.PathLike)) else item
         # `relpath` refuses an empty string.
         return os.path.relpath(item or ".", os.path.dirname(anchor) or ".")
-    if (members := members_of(item)) is not None:
+    if (members := _members(item)) is not None:
         # Padded, so that an item with more members than the first loses none of them.
-        firsts = itertools.chain(members_of(first) or (), itertools.repeat(None))
-        return [label(*pair, members_of) for pair in zip(members, firsts, strict=False)]
+        firsts = itertools.chain(_members(first) or (), itertools.repeat(None))
+        return list(map(_label, members, firsts))
     # The bytes of an array of objects are addresses, which differ in each start.
     if arrays.library_of(cls) and item.dtype != object:
         with contextlib.suppress(TypeError, RuntimeError, ValueError):  # such as a sparse tensor

@@ -11,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import dis
 import functools
-import traceback
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from types import CodeType, FrameType, FunctionType
@@ -167,12 +166,8 @@ def steps_to_keep(records: Iterable[LoopRecord]) -> list[int]:
 
 def calls_of(caller: FrameType, entered: call_site.CallStack) -> Calls:
     """Return the calls that lead to a loop. `entered` is the stack of `with Run`."""
-    calls: Calls = ()
-    for frame, _ in traceback.walk_stack(caller):
-        calls = ((frame.f_code, frame.f_lasti), *calls)
-        if (id(frame), frame.f_code) in entered:
-            break
-    return calls
+    calls = [(frame.f_code, frame.f_lasti) for frame in call_site.frames_of(caller, entered)]
+    return tuple(reversed(calls))
 
 
 # Cached, since an outer loop asks in every iteration, and each answer disassembles functions.

@@ -239,12 +239,7 @@ class LoopProgram:
                 "run.epochs(zip(a, b))"
             )
         # Rank 0's answer, since the records must be equal on all ranks.
-        return self._job.comm.on_root(lambda: self._counters_around(caller))
-
-    @advisory(list)
-    def _counters_around(self, caller: FrameType) -> list[int]:
-        """The local part of `rounds_around`, apart because `advisory` may enclose no collective."""
-        return list(call_site.of_loop(caller, self.entered).outer)
+        return list(self._job.comm.on_root(lambda: call_site.of_loop(caller, self.entered)).outer)
 
     def last_end(self) -> int:
         """Return the step that the total of the next loop must exceed; -1 if any total will do."""

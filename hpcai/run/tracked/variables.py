@@ -13,13 +13,12 @@ from __future__ import annotations
 import contextlib
 import inspect
 import sys
-import traceback
 from collections.abc import Iterable, Mapping
 from types import FrameType, FunctionType, ModuleType
 from typing import Any
 
 from hpcai.common.log import advisory
-from hpcai.run.loops.call_site import CallStack, variables_of
+from hpcai.run.loops.call_site import CallStack, frames_of, variables_of
 from hpcai.run.tracked import arrays, kinds
 
 ValuesByPath = dict[tuple[Any, ...], Any]
@@ -34,14 +33,12 @@ MAX_VALUES = 2000
 def of_program(entered: CallStack) -> ValuesByPath:
     """Return what the scopes from here up to `with Run` hold. `entered` is that line's stack."""
     found: ValuesByPath = {}
-    for frame, _ in traceback.walk_stack(sys._getframe()):
+    for frame in frames_of(sys._getframe(), entered):
         module = str(frame.f_globals.get("__name__"))
         if not module.startswith("hpcai."):
             # A copy, since ranks that are threads share their globals.
             scopes = {scope_of(frame): variables_of(frame), module: dict(frame.f_globals)}
             found |= {(scope, key): x for scope in scopes for key, x in scopes[scope].items()}
-        if (id(frame), frame.f_code) in entered:
-            break
     return with_members(found)
 
 
