@@ -303,7 +303,7 @@ class Run:
             epochs, steps: how many this loop makes, whichever ends first; by default one epoch.
             data: "shared" if all ranks have the same data set, which they then divide; "own" if
                 each has its own, of which it takes all batches. By default the ranks compare some
-                samples, and warn unless these show that the data are shared.
+                samples, and ask for this argument if those do not decide.
             name: by which a resume finds this loop in the checkpoint, however the program changes.
         Raises: as `steps`; DataError if the data have changed within an epoch.
         """
@@ -315,7 +315,8 @@ class Run:
         if epochs is not None:
             self._epochs.outer_epoch = None
         batches = self._epochs.batches(self._steps, total)
-        return self._program.breaks.watched(batches, sys._getframe(1))
+        length = self._epochs.length() if self._steps.is_in_epoch else 0
+        return self._program.breaks.watched(batches, sys._getframe(1), length)
 
     def evaluate(
         self, loader: Any, function: Callable[[Any], Any], *, data: str | None = None
@@ -331,7 +332,8 @@ class Run:
         Returns: a float, or a dict of floats; the same on all ranks.
         Raises: UsageError.
         """
-        return self._epochs.evaluate(loader, function, data)
+        with self._epochs.replays.evaluating():
+            return self._epochs.evaluate(loader, function, data)
 
     def repeat(
         self, step: StepFunction, total: int | None = None, *, elastic: bool | None = None

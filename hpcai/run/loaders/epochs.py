@@ -30,23 +30,6 @@ from hpcai.run.tracked import arrays, generators
 from hpcai.run.tracked.recovering import loader_within
 
 
-class SizedBatches(Iterator[Any]):
-    """A loop's batches that are left. Its length counts all of them, also after a resume.
-
-    So a mean such as `total / len(batches)` is the same with and without a restart.
-    """
-
-    def __init__(self, batches: Iterator[Any], length: int):
-        self._batches = batches
-        self._length = length
-
-    def __next__(self) -> Any:
-        return next(self._batches)
-
-    def __len__(self) -> int:
-        return self._length
-
-
 class Epochs:
     """The feed of the latest loop over batches. `Run` describes the attributes."""
 
@@ -308,18 +291,17 @@ class Epochs:
         pairs = zip((self._job.step - loop.first_step, epochs), loop.limits, strict=True)
         return any(limit is not None and done >= limit for done, limit in pairs)
 
-    def batches(self, steps: Steps, total: int | None) -> Iterator[Any]:
-        """Return the batches of the loop that has begun. Collective."""
-        batches = self._batches(steps, total)
-        # Only within `Run.epochs` does `Run.batches` promise a `len`.
-        if not steps.is_in_epoch:
-            return batches
+    def length(self) -> int:
+        """Return the batches of the loop that has begun, finished ones included; 0 if unknown.
+
+        So a mean such as `total / len(batches)` is the same with and without a restart.
+        """
         # The loop ends at the first of its limits. One that is absent or unknown is None or 0.
         lengths = (self._loop.total, (self._loop.epochs or 0) * self._feed.steps)
-        return SizedBatches(batches, min(filter(None, lengths))) if any(lengths) else batches
+        return min(filter(None, lengths), default=0)
 
-    def _batches(self, steps: Steps, total: int | None) -> Iterator[Any]:
-        """Print the loop's plan, and return its batches."""
+    def batches(self, steps: Steps, total: int | None) -> Iterator[Any]:
+        """Print the plan of the loop that has begun, and return its batches. Collective."""
         feed = self._feed
         job = self._job
         self._is_last = False
@@ -377,11 +359,6 @@ class Epochs:
         self._feeds_of_epoch = {}
 
     def evaluate(self, loader: Any, function: Callable[[Any], Any], data: str | None) -> Any:
-        """Do as `Run.evaluate`. A data set that training shares keeps its epoch."""
-        with self.replays.evaluating():
-            return self._evaluate(loader, function, data)
-
-    def _evaluate(self, loader: Any, function: Callable[[Any], Any], data: str | None) -> Any:
         """Sum values and counts over the ranks: a mean of means is wrong for uneven batches."""
         job = self._job
         with job.errors_of_all_ranks():

@@ -16,7 +16,7 @@ import signal
 import sys
 import traceback
 import weakref
-from collections.abc import Callable, Iterator, Sized
+from collections.abc import Callable, Iterator
 from types import CodeType, FrameType, TracebackType
 from typing import Any
 
@@ -33,12 +33,13 @@ class Breaks:
         self._error: Exception | None = None
         self._code: CodeType | None = None  # of the latest loop's caller
 
-    def watched(self, items: Iterator[Any], caller: FrameType) -> Iterator[Any]:
-        """Return a loop's items, as an iterator that notices a `break`."""
+    def watched(self, items: Iterator[Any], caller: FrameType, length: int = 0) -> Iterator[Any]:
+        """Return a loop's items, as an iterator that notices a `break`; with `length`, a `len`."""
         self._steps.iterator = items
         self._code = caller.f_code
         self._body = body_after(caller.f_code, caller.f_lasti)
-        result = (_SizedLoopItems if isinstance(items, Sized) else _LoopItems)(items)
+        result = (_SizedLoopItems if length else _LoopItems)(items)
+        result.length = length
         result.items = items
         result.breaks = self
         return result
@@ -111,6 +112,7 @@ class _LoopItems(itertools.chain):
 
     items: Any
     breaks: Breaks
+    length: int
 
     def __iter__(self) -> Any:
         # Each `for` gets an iterator of its own, which it drops even if a progress bar keeps this.
@@ -123,7 +125,7 @@ class _LoopItems(itertools.chain):
 
 class _SizedLoopItems(_LoopItems):
     def __len__(self) -> int:
-        return len(self.items)
+        return self.length
 
 
 class _ItemsOfFor(itertools.chain):
