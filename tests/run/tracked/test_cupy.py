@@ -77,7 +77,7 @@ import sys, cupy, hpcai
 for steps, gpu in (1, 1), (2, 2):
     with cupy.cuda.Device(gpu):
         history = [cupy.zeros(3)]
-    with hpcai.Run(sys.argv[1], quiet=True) as run:
+    with hpcai.Run(sys.argv[1], resume="auto", quiet=True) as run:
         run.track(history=history)
         for _ in run.steps(steps):
             with cupy.cuda.Device(gpu):
