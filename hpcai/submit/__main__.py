@@ -250,10 +250,9 @@ def _training(args: SubmitOptions, training: list[str]) -> _Submission:
         for _, options in runs:
             checks.check_folder(options)
     ranks = args.nodes * args.ranks_per_node
-    estimates = [
-        checks.check(options, ranks, args.time, args.signal_seconds) for _, options in runs
-    ]
-    return _Submission(job, "train", script.train(job), [*notes, *estimates])
+    for _, options in runs:
+        checks.check(options, ranks, args.time, args.signal_seconds)
+    return _Submission(job, "train", script.train(job), notes)
 
 
 def _program(args: SubmitOptions, command: list[str]) -> _Submission:

@@ -21,8 +21,7 @@ from hpcai.common.commands import COMMANDS, module_of
 from hpcai.common.log import advisory
 from hpcai.common.text import did_you_mean
 from hpcai.common.version import PACKAGE_DIR
-from hpcai.data import sharding, sources
-from hpcai.data.dataset import Dataset
+from hpcai.data import sources
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.run.queue.continuation import IN_REQUEUE, is_asked_by_variable
 from hpcai.submit import walltime
@@ -109,8 +108,8 @@ def check_folder(options: Options) -> None:
         TrainingSettings.of(options).origins.folder.require_no_run()
 
 
-def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
-    """Check that a run could train, and describe its expected duration.
+def check(options: Options, ranks: int, time: str, lead_s: int) -> None:
+    """Check that a run could train.
 
     `time` is the walltime of one allocation, and the job is signaled `lead_s` seconds before its
     end.
@@ -129,15 +128,12 @@ def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
     # The plot is drawn after the training, which is a late time to miss its library.
     if options.plot:
         plots.require_matplotlib()
-    dataset = data(options)
+    _require_data(options)
     folders = named.local_folders()
     output_files = [Path(path) for path in (options.metrics_file, options.trace_file) if path]
     for folder in [*folders, *(path.parent for path in output_files)]:
         _require_writable(folder)
-    timing = walltime.measured(options, ranks)
-    # Only this run's own steps are done already; a similar run merely lends its step time.
-    resumes = named.resume == "auto" and timing is not None and timing.folder == named.path
-    return walltime.check(time, lead_s, timing, total_steps(options, dataset), resumes)
+    walltime.check(time, lead_s, walltime.measured(Path(str(options.run_dir))))
 
 
 def program_name(command: Sequence[str]) -> str:
@@ -307,14 +303,11 @@ def program_warnings(command: Sequence[str], ranks: int, has_pattern: bool = Fal
 def check_program(folder: Path, time: str, lead_s: int) -> None:
     """Raise UsageError if the logs cannot be written, or the signal would precede the start."""
     _require_writable(folder)
-    walltime.check(time, lead_s, None, None, False)  # no timing of earlier runs, no step count
+    walltime.check(time, lead_s)
 
 
-def data(options: Options) -> Dataset | None:
-    """Return the data set, or None if its files are too large to read here.
-
-    Raises: UsageError if it cannot be read.
-    """
+def _require_data(options: Options) -> None:
+    """Raise UsageError if the data cannot be read. Large files only have to exist."""
     data_dir = Path(options.data_dir) if options.data_dir else None
     # A loader reads its data while it trains, so only the folder is checked. A URL or a pattern is
     # no path whose existence could be tested.
@@ -322,28 +315,16 @@ def data(options: Options) -> Dataset | None:
         place = sources.place_of(options.data, options.data_dir)
         if not re.search(r"://|[*?[{]", place) and not Path(place).exists():
             raise UsageError(f"--data {options.data}: expected a folder, but there is no {place}")
-        return None
+        return
     try:
         # A user's own function (module:function) has no files whose size could be known.
         files = [] if own_name.is_own(options.data) else sources.files(options.data, data_dir)
-        if sum(path.stat().st_size for path in files) > SMALL_BYTES:
-            return None
-        # As the job does, so that a stored run's data are read by its rules.
-        return resolve.load_local(TrainingSettings.of(options.replace(resume="auto")))
+        if sum(path.stat().st_size for path in files) <= SMALL_BYTES:
+            # As the job does, so that a stored run's data are read by its rules.
+            resolve.load_local(TrainingSettings.of(options.replace(resume="auto")))
     except (HpcaiError, OSError) as error:
         # Before a job is queued, unreadable data is a mistake in the command: exit code 2.
         raise UsageError(str(error)) from None
-
-
-def total_steps(options: Options, dataset: Dataset | None) -> int | None:
-    """Return the steps of a whole run; None if they depend on the data and `dataset` is None."""
-    limits = [] if options.steps is None else [options.steps]
-    per_epoch = sharding.steps_per_epoch(dataset.train_samples, options.batch) if dataset else None
-    # With both --steps and --epochs, training ends at whichever comes first. Without the data set
-    # only --steps is known, which is then an upper bound.
-    if options.epochs and per_epoch:
-        limits.append(options.epochs * per_epoch)
-    return min(limits, default=None)
 
 
 def _require_writable(folder: Path) -> None:

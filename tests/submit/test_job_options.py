@@ -69,44 +69,10 @@ def test_each_task_of_a_sweep_has_its_values_and_folder(capsys, tmp_path):
         ]
 
 
-@pytest.mark.parametrize(
-    ("left", "resumes", "message"),
-    [
-        (
-            2000,
-            False,
-            "2,000 steps of 1500.0 ms a step (measured in runs/a) take 0:50:00 and start-up: it "
-            "fits",
-        ),
-        (
-            2000,
-            True,
-            "1,900 steps of 1500.0 ms a step (measured in runs/a) take 0:47:30 and start-up: it "
-            "fits",
-        ),
-        (
-            101,
-            True,
-            "1 step of 1500.0 ms a step (measured in runs/a) takes 0:00:02 and start-up: it fits",
-        ),
-        (
-            9000,
-            False,
-            "take 3:45:00 and start-up: it takes about 4 allocations of 1:00:00, requeued by "
-            "itself",
-        ),
-    ],
-)
-def test_the_time_of_a_run_is_its_steps_times_theirs(left, resumes, message):
-    timing = walltime.StepTime(1.5, "runs/a", 100)
-    assert walltime.check("1:00:00", 120, timing, left, resumes).endswith(message)
-
-
 def test_the_step_time_is_the_median_of_the_last_steps(tmp_path):
     lines = [{"step": i, "step_ms": 1000.0 if i <= 100 else 10.0 + i % 3} for i in range(1, 151)]
     (tmp_path / "metrics.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
-    timing = walltime._read(tmp_path, None, 2)
-    assert (timing.step_s, timing.steps) == (0.011, 150)
+    assert walltime.measured(tmp_path) == 0.011
 
 
 def test_two_runs_of_a_sweep_never_share_a_folder():

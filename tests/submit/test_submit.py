@@ -7,7 +7,6 @@ import json
 import os
 import subprocess
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -172,18 +171,10 @@ def damaged_csv(folder):
     return ["--data", f"csv:{folder / 't.csv'}", "--label-column", "y"]
 
 
-def measured(folder, step_ms, made=10, **options):
-    """A finished run of default options on 2 ranks."""
+def measured(folder, step_ms, made=10):
     folder.mkdir(parents=True)
     lines = [json.dumps({"step": i + 1, "step_ms": step_ms}) for i in range(made)]
     (folder / "metrics.jsonl").write_text("\n".join(lines) + "\n")
-    had = parser.parse([f"--{name}={value}" for name, value in options.items()])
-    summary = {
-        "ranks": 2,
-        "steps": made,
-        "options": {name: getattr(had, name) for name in parser.Options.__dataclass_fields__},
-    }
-    (folder / "summary.json").write_text(json.dumps(summary))
 
 
 def occupied(folder):
@@ -233,7 +224,7 @@ BAD = {
         [],
         "too short for the signal 120 s before its end",
     ),
-    "time shorter than steps": (["--time", "3:00"], slow, "5 steps of 20 s (measured in"),
+    "time shorter than steps": (["--time", "3:00"], slow, "5 steps of 20 s"),
     "signals": ([], ["--signals", "TERM"], "add it to --signals"),
     "another run": ([], occupied, "--resume auto"),
     "elastic under srun": (
@@ -414,32 +405,6 @@ def test_following_ends_with_the_job_as_the_job(capsys, tmp_path, monkeypatch, s
     assert capsys.readouterr().out == "first\n"
 
 
-def test_the_step_time_is_that_of_the_run_or_of_a_run_like_it(tmp_path):
-    options = parser.parse(["--run-dir", str(tmp_path / "new")])
-    assert walltime.measured(options, 2) is None
-    measured(tmp_path / "other-model", 5.0, hidden="16")
-    measured(tmp_path / "like", 7.0, seed=3)
-    assert walltime.measured(options, 2).folder == tmp_path / "like"
-    assert walltime.measured(options, 3) is None
-    measured(tmp_path / "new", 9.0)
-    timing = walltime.measured(options, 3)
-    assert (timing.step_s, timing.folder, timing.steps) == (0.009, tmp_path / "new", 10)
-    (tmp_path / "new" / "metrics.jsonl").write_text("no json}\n")
-    assert walltime.measured(options, 2).folder == tmp_path / "like"
-
-
-def test_how_many_allocations_a_run_takes(tmp_path):
-    timing = walltime.StepTime(1.0, tmp_path, 100)
-    assert "it fits" in walltime.check("1:00:00", 120, timing, 3000, False)
-    assert "takes about 3 allocations of 1:00:00" in walltime.check(
-        "1:00:00", 120, timing, 3480 * 2 + 1, False
-    )
-    assert "100 steps" in walltime.check("1:00:00", 120, timing, 200, True)
-    assert "not known" in walltime.check("1:00:00", 120, None, 200, False)
-    with pytest.raises(UsageError, match="too short"):
-        walltime.check("2:05", 120, timing, 10, False)
-
-
 @pytest.mark.parametrize(
     "text, expected",
     [("5", 300), ("5:30", 330), ("1:02:03", 3723), ("1-2", 93600), ("1-2:03:04", 93784)],
@@ -452,25 +417,7 @@ def test_large_data_is_only_looked_for(tmp_path, monkeypatch):
     flags = damaged_csv(tmp_path)
     monkeypatch.setattr(checks, "SMALL_BYTES", 3)
     options = parser.parse([*flags, "--run-dir", str(tmp_path / "run")])
-    assert "not known" in checks.check(options, 1, "1:00:00", 120)
-
-
-DAMAGED = {
-    "no object": "[1]",
-    "no options": '{"ranks": 2, "steps": 9}',
-    "options that are a list": '{"ranks": 2, "steps": 9, "options": []}',
-    "nested deep": "[" * 100_000,
-    "infinite steps": '{"ranks": 2, "steps": Infinity, "options": {}}',
-    "not JSON": "{",
-    "empty": "",
-}
-
-
-@pytest.mark.parametrize("case", DAMAGED)
-def test_a_damaged_summary_gives_no_step_time(tmp_path, case):
-    measured(tmp_path / "other", 5.0)
-    (tmp_path / "other" / "summary.json").write_text(DAMAGED[case])
-    assert walltime.measured(parser.parse(["--run-dir", str(tmp_path / "new")]), 2) is None
+    checks.check(options, 1, "1:00:00", 120)
 
 
 @pytest.mark.parametrize(
@@ -478,7 +425,7 @@ def test_a_damaged_summary_gives_no_step_time(tmp_path, case):
     [
         '{"step": 1, "step_ms": NaN}',
         '{"step": 1, "step_ms": 1e999}',
-        '{"step": "1", "step_ms": 1}',
+        '{"step": 1, "step_ms": []}',
         '{"step": 1, "step_ms": -1}',
         "[1]}",
     ],
@@ -486,22 +433,19 @@ def test_a_damaged_summary_gives_no_step_time(tmp_path, case):
 def test_a_damaged_step_time_is_not_taken(tmp_path, line):
     measured(tmp_path / "run", 5.0)
     (tmp_path / "run" / "metrics.jsonl").write_text(f"{line}\n")
-    assert walltime.measured(parser.parse(["--run-dir", str(tmp_path / "run")]), 2) is None
+    assert walltime.measured(tmp_path / "run") == 0
 
 
 def test_only_the_end_of_metrics_is_read(tmp_path):
     measured(tmp_path / "run", 5.0, made=20_000)
     assert (tmp_path / "run" / "metrics.jsonl").stat().st_size > walltime.TAIL_BYTES
-    assert walltime.measured(parser.parse(["--run-dir", str(tmp_path / "run")]), 2).steps == 20_000
+    assert walltime.measured(tmp_path / "run") == 0.005
 
 
-@pytest.mark.parametrize("name", ["metrics.jsonl", "summary.json"])
-def test_only_regular_files_are_read(tmp_path, name):
-    measured(tmp_path / "other", 5.0)
-    (tmp_path / "other" / name).unlink()
-    os.mkfifo(tmp_path / "other" / name)
-    assert walltime.measured(parser.parse(["--run-dir", str(tmp_path / "new")]), 2) is None
-    assert logs._print_new(tmp_path / "other" / name, 0, "") == 0
+def test_only_regular_files_are_read(tmp_path):
+    os.mkfifo(tmp_path / "metrics.jsonl")
+    assert walltime.measured(tmp_path) == 0
+    assert logs._print_new(tmp_path / "metrics.jsonl", 0, "") == 0
 
 
 def test_a_log_is_printed_by_whole_lines_and_pieces(capsys, tmp_path, monkeypatch):
@@ -559,28 +503,10 @@ def test_a_task_that_an_array_does_not_have_trains_nothing(tmp_path):
     assert (done.returncode, done.stderr) == (2, "error: this script has tasks 0 to 1, not '2'\n")
 
 
-def test_a_run_ends_by_steps_or_epochs_whichever_comes_first():
-    data = SimpleNamespace(train_samples=50)
-    for steps, epochs, expected in ((100, 1, 5), (3, 1, 3), (None, 2, 10), (7, None, 7)):
-        assert (
-            checks.total_steps(SimpleNamespace(steps=steps, epochs=epochs, batch=10), data)
-            == expected
-        )
-    assert checks.total_steps(SimpleNamespace(steps=None, epochs=2, batch=10), None) is None
-
-
 def test_the_longest_time_is_a_leap_year():
     assert walltime.seconds("366-0") == 366 * 24 * 3600
     with pytest.raises(UsageError, match="longer than a year"):
         walltime.seconds("366-0:0:1")
-
-
-def test_without_a_number_of_steps_the_estimate_is_the_step_time(tmp_path):
-    timing = walltime.StepTime(0.25, tmp_path, 100)
-    assert (
-        walltime.check("1:00:00", 120, timing, None, False)
-        == f"250.0 ms a step (measured in {tmp_path})"
-    )
 
 
 def test_the_help_of_training_submits_nothing(capsys, tmp_path, monkeypatch):
@@ -664,7 +590,7 @@ def test_a_controller_that_times_out_is_asked_200_times(capsys, tmp_path, monkey
     assert "no result from Slurm for 1 task" in capsys.readouterr().err
 
 
-def test_a_folder_of_data_files_must_exist_and_its_epochs_are_not_counted(capsys, tmp_path):
+def test_a_folder_of_data_files_must_exist(capsys, tmp_path):
     flags = [
         "--data",
         f"data-files:{tmp_path / 'data'}",
