@@ -22,6 +22,16 @@ class AnswerLine(NamedTuple):
     value: str = ""
 
 
+def read_facts(options: Iterable[str]) -> dict[str, str]:
+    """Return the variables that `ask` has passed with its question.
+
+    >>> read_facts(["--job-file=lr=1/.slurm-7", "--code="])
+    {'job_file': 'lr=1/.slurm-7', 'code': ''}
+    """
+    pairs = (option.removeprefix("--").split("=", 1) for option in options)
+    return {name.replace("-", "_"): value for name, value in pairs}
+
+
 def say(text: str) -> AnswerLine:
     """Return a line for the job's log."""
     # The name must not be empty: bash's `read` takes two tabs for one, and would lose the text.

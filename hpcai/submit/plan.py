@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from hpcai.common import urls
-from hpcai.common.arguments import Parser, split_at_dashes
+from hpcai.common.arguments import split_at_dashes
 from hpcai.common.commands import module_of
 from hpcai.common.text import one_line
 from hpcai.errors import HpcaiError
@@ -27,7 +27,7 @@ from hpcai.submit.request import HostFacts
 def main(arguments: Sequence[str]) -> None:
     """Answer with launcher, launch, device and nodes; or with a problem and its exit code."""
     host_arguments, command = split_at_dashes(arguments)
-    args = Parser("hpcai.submit.plan", __doc__, HostFacts).parse(host_arguments)
+    args = HostFacts(**answer.read_facts(host_arguments))
     try:
         # Collected first, so that an error does not leave job.sh with half a plan.
         lines = list(statements(args, command, os.environ, allocation.processors()))

@@ -8,10 +8,7 @@ variable there must be renamed together.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import NamedTuple
-
-from hpcai.common.options import option
 
 
 class BatchJob(NamedTuple):
@@ -58,63 +55,113 @@ class BatchJob(NamedTuple):
     """Whether a job of Slurm submits itself again, in place of a requeue."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class HostFacts:
-    """What job.sh has found out, as the options of plan.py."""
+class HostFacts(NamedTuple):
+    """What job.sh has found out, for plan.py.
 
-    scheduler: str = option("", "slurm or pbs")
-    launcher: str = option("", "the launcher's name, or auto")
-    launcher_options: str = option("", "further options of the launcher")
-    elastic: str = option("", "as the option of training")
-    library: str = option("", "the MPI library's version text")
-    srun: str = option("", "the path of srun, if there is one")
-    mpirun: str = option("", "the path of mpirun")
-    mpiexec: str = option("", "the path of mpiexec")
-    plugins: str = option("", "Slurm: the output of srun --mpi=list")
-    mpi_default: str = option("", "Slurm: the line of MpiDefault in its configuration")
-    tasks: str = option("", "PBS: the number of ranks on each node")
-    select: str = option("", "PBS: the job's select statement")
-    min_cpus: str = option("", "PBS: not empty if its cores are only the minimum for its GPUs")
-    site: str = option("", "the path of site.sh")
-    of_site: str = option("", "the names of the variables that site.sh has set")
-
-
-@dataclass(frozen=True, kw_only=True)
-class LaunchReport:
-    """What job.sh reports before and after a launch, as the options of supervise.py.
-
-    Each is a variable of bash, and empty if it is not known.
+    Attributes:
+        scheduler: slurm or pbs.
+        launcher: the launcher's name, or auto.
+        launcher_options: further options of the launcher.
+        elastic: as the option of training.
+        library: the MPI library's version text.
+        srun: the path of srun, if there is one.
+        mpirun: the path of mpirun.
+        mpiexec: the path of mpiexec.
+        plugins: Slurm: the output of srun --mpi=list.
+        mpi_default: Slurm: the line of MpiDefault in its configuration.
+        tasks: PBS: the number of ranks on each node.
+        select: PBS: the job's select statement.
+        min_cpus: PBS: not empty if its cores are only the minimum for its GPUs.
+        site: the path of site.sh.
+        of_site: the names of the variables that site.sh has set.
     """
 
-    event: str = option("", "begin or end")
-    kind: str = option("", "training, program, checkpoints, server or benchmark")
-    scheduler: str = option("", "slurm or pbs")
-    job: str = option("", "the job's id")
-    first_job: str = option("", "the id of the first job, if each allocation is a new one")
-    task: str = option("", "PBS: the index in a sweep")
-    log: str = option("", "the path of the log")
-    job_file: str = option("", "the path of the job's record")
-    restarts: str = option("", "how often the job was requeued")
-    max_restarts: str = option("", "how often it may be")
-    submitter: str = option("", "the path of sbatch or qsub")
-    directives: str = option("", "Slurm: the script's lines on its time and its signal")
-    state: str = option("", "the job's state, as the scheduler says")
-    account: str = option("", "the scheduler's description of the job")
-    is_unanswered: str = option("", "not empty if the scheduler has not given these two")
-    signals: str = option("", "those that the script has got")
-    rank_signals: str = option("", "Slurm: those that the ranks have got")
-    signal_seconds: str = option("", "how long before the time limit the signal comes")
-    seconds_left: str = option("", "until the time limit")
-    seconds_used: str = option("", "of this allocation")
-    seconds_run: str = option("", "of the launch")
-    problem: str = option("", "why the ranks cannot start")
-    code: str = option("", "the exit code of the launch, or for the problem")
-    launcher: str = option("", "the launcher's name")
-    elastic: str = option("", "as the option of training")
-    library: str = option("", "the MPI library's version text")
-    nodes: str = option("", "their number")
-    has_lost_node: str = option("", "not empty if a node does not answer")
-    done_when: str = option("", "as the option of hpcai.submit")
-    checkpoints: str = option("", "the pattern of the program's own checkpoints")
-    checkpoint_order: str = option("", "as the option of hpcai.submit")
-    save_command: str = option("", "as the option of hpcai.submit")
+    scheduler: str = ""
+    launcher: str = ""
+    launcher_options: str = ""
+    elastic: str = ""
+    library: str = ""
+    srun: str = ""
+    mpirun: str = ""
+    mpiexec: str = ""
+    plugins: str = ""
+    mpi_default: str = ""
+    tasks: str = ""
+    select: str = ""
+    min_cpus: str = ""
+    site: str = ""
+    of_site: str = ""
+
+
+class LaunchReport(NamedTuple):
+    """What job.sh reports to supervise.py before and after a launch.
+
+    Each is a variable of bash, and empty if it is not known.
+
+    Attributes:
+        event: begin or end.
+        kind: training, program, checkpoints, server or benchmark.
+        scheduler: slurm or pbs.
+        job: the job's id.
+        first_job: the id of the first job, if each allocation is a new one.
+        task: PBS: the index in a sweep.
+        log: the path of the log.
+        job_file: the path of the job's record.
+        restarts: how often the job was requeued.
+        max_restarts: how often it may be.
+        submitter: the path of sbatch or qsub.
+        directives: Slurm: the script's lines on its time and its signal.
+        state: the job's state, as the scheduler says.
+        account: the scheduler's description of the job.
+        is_unanswered: not empty if the scheduler has not given these two.
+        signals: those that the script has got.
+        rank_signals: Slurm: those that the ranks have got.
+        signal_seconds: how long before the time limit the signal comes.
+        seconds_left: until the time limit.
+        seconds_used: of this allocation.
+        seconds_run: of the launch.
+        problem: why the ranks cannot start.
+        code: the exit code of the launch, or for the problem.
+        launcher: the launcher's name.
+        elastic: as the option of training.
+        library: the MPI library's version text.
+        nodes: their number.
+        has_lost_node: not empty if a node does not answer.
+        done_when: as the option of hpcai.submit.
+        checkpoints: the pattern of the program's own checkpoints.
+        checkpoint_order: as the option of hpcai.submit.
+        save_command: as the option of hpcai.submit.
+    """
+
+    event: str = ""
+    kind: str = ""
+    scheduler: str = ""
+    job: str = ""
+    first_job: str = ""
+    task: str = ""
+    log: str = ""
+    job_file: str = ""
+    restarts: str = ""
+    max_restarts: str = ""
+    submitter: str = ""
+    directives: str = ""
+    state: str = ""
+    account: str = ""
+    is_unanswered: str = ""
+    signals: str = ""
+    rank_signals: str = ""
+    signal_seconds: str = ""
+    seconds_left: str = ""
+    seconds_used: str = ""
+    seconds_run: str = ""
+    problem: str = ""
+    code: str = ""
+    launcher: str = ""
+    elastic: str = ""
+    library: str = ""
+    nodes: str = ""
+    has_lost_node: str = ""
+    done_when: str = ""
+    checkpoints: str = ""
+    checkpoint_order: str = ""
+    save_command: str = ""

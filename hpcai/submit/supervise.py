@@ -19,7 +19,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from hpcai.common import job_record, job_record_migration
-from hpcai.common.arguments import Parser, split_at_dashes
+from hpcai.common.arguments import split_at_dashes
 from hpcai.common.job_record import JobRecord
 from hpcai.errors import UsageError
 from hpcai.submit import allocation, answer, globbing
@@ -368,6 +368,4 @@ def statements(report: LaunchReport, arguments: Sequence[str] = ()) -> list[Answ
 
 if __name__ == "__main__":
     facts, words = split_at_dashes(sys.argv[1:])
-    answer.send(
-        statements(Parser("hpcai.submit.supervise", __doc__, LaunchReport).parse(facts), words)
-    )
+    answer.send(statements(LaunchReport(**answer.read_facts(facts)), words))
