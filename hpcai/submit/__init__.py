@@ -23,6 +23,7 @@ In both:
     schedulers.py  the table of batch systems, whose rows use slurm.py and pbs.py
     request.py     the settings of a job, and the facts that job.sh reports
     gpus.py        makes the reserved GPUs and --device agree
+    host_commands.py  runs sbatch, qstat and their like
     durations.py   times in Slurm's notation
 
 The ranks' side of a preemption is in hpcai/run/queue.

@@ -40,54 +40,6 @@ The limit trades an early error against the time and memory of the login node.
 NAME_BYTES = 255
 """The longest name, in bytes, that file systems accept."""
 
-RESERVED = {
-    **dict.fromkeys(("--job-name", "-J"), "--name"),
-    **dict.fromkeys(("--nodes", "-N"), "--nodes"),
-    **dict.fromkeys(("--ntasks-per-node", "--ntasks", "-n"), "--ranks-per-node"),
-    **dict.fromkeys(("--time", "-t"), "--time"),
-    **dict.fromkeys(("--partition", "-p"), "--partition"),
-    **dict.fromkeys(("--account", "-A"), "--account"),
-    **dict.fromkeys(("--cpus-per-task", "-c"), "--cpus-per-rank"),
-    **dict.fromkeys(("--array", "-a"), "--sweep"),
-    "--gpus-per-task": "--gpus-per-rank",
-    "--signal": "--signal-seconds",
-    **dict.fromkeys(
-        ("--output", "-o", "--chdir", "-D", "--open-mode", "--requeue", "--no-requeue", "--wrap"),
-        "",
-    ),
-}
-"""Options of sbatch that the script needs, each with the option of hpcai.submit that sets it."""
-
-
-def check_sbatch_options(options: Sequence[str]) -> None:
-    """Raise UsageError for a --sbatch that is not an option of sbatch, or that the script sets.
-
-    Further options come last in the script, and would override what the checks, the requeue and
-    --follow rely on.
-    """
-    for option in options:
-        match = re.match(r"--[a-z][a-z-]*|-[A-Za-z]", option)
-        if not match:
-            raise UsageError(
-                f"--sbatch: expected an option of sbatch, as in --sbatch=--qos=high, got {option!r}"
-            )
-        if match[0] in RESERVED:
-            submit_option = RESERVED[match[0]]
-            instead = (
-                f"give {submit_option} instead" if submit_option else "the script depends on it"
-            )
-            raise UsageError(
-                f"--sbatch={option!r}: {match[0]} is set by the script itself; {instead}"
-            )
-        value = option.removeprefix(match[0])
-        # A second option after the space would escape the check above. With nothing after the
-        # space, the option would get an empty value.
-        if value.startswith(" ") and (not value.strip() or value.strip().startswith("-")):
-            raise UsageError(
-                "--sbatch: expected one option each, with its value after = or a space, got "
-                f"{option!r}"
-            )
-
 
 def check_launcher(options: Options, launcher: str) -> None:
     """Raise UsageError for a launcher that ends all ranks when one fails, if the run is elastic.

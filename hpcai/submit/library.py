@@ -11,13 +11,13 @@ import ctypes
 import os
 import re
 import shutil
-import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 from hpcai.comm import library as of_python
 from hpcai.comm.launch import library_search
+from hpcai.submit.host_commands import query
 
 MAX_VERSION_BYTES = 8192
 """MPI_MAX_LIBRARY_VERSION_STRING of MPICH, which has the largest."""
@@ -41,7 +41,7 @@ def linked(command: Sequence[str]) -> Path | None:
     A shell script, or a program that loads MPI at run time, shows none.
     """
     path = None if is_python(command) else shutil.which(_executable(command))
-    match = _LINKED.search(_output("ldd", path)) if path else None
+    match = _LINKED.search(query("ldd", path)[0]) if path else None
     return Path(match[1]) if match else None
 
 
@@ -66,7 +66,7 @@ def fits(mpirun: str, version: str) -> bool | None:
     Older versions of Open MPI give the name of their runtime, OpenRTE. A path without a slash is
     the name of a function of bash, which cannot be asked from here.
     """
-    text = _output(mpirun, "--version") if os.sep in mpirun else ""
+    text = query(mpirun, "--version")[0] if os.sep in mpirun else ""
     family = re.search(r"(Open MPI|OpenRTE)|HYDRA|Intel\(R\) MPI", text)
     return bool(family[1]) == ("Open MPI" in version) if family else None
 
@@ -79,15 +79,6 @@ def _executable(command: Sequence[str]) -> str:
     is_after_env = bool(command) and Path(command[0]).name == "env"
     words = [word for word in command[1:] if "=" not in word] if is_after_env else command
     return words[0] if words else ""
-
-
-def _output(*command: str) -> str:
-    """Return a command's stdout, or "" if it is missing or hangs: a probe must not stop the job."""
-    with contextlib.suppress(OSError, subprocess.TimeoutExpired):
-        # Empty input, so that a launcher cannot read the job's stdin or wait for it.
-        done = subprocess.run(command, input=b"", capture_output=True, timeout=60, check=False)
-        return os.fsdecode(done.stdout)
-    return ""
 
 
 def version(command: Sequence[str]) -> str:

@@ -7,7 +7,6 @@ log. Beside it, a file with the suffix .status names the newest job, and in the 
 from __future__ import annotations
 
 import re
-import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -16,6 +15,7 @@ from shlex import quote
 from hpcai.common.text import short_repr
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.submit import allocation, durations, gpus, launchers
+from hpcai.submit.host_commands import error_text, query, submit
 from hpcai.submit.logs import LogPrinter, status_of
 from hpcai.submit.request import BatchJob, HostFacts, LaunchReport
 
@@ -286,19 +286,10 @@ def enqueue(path: Path) -> tuple[str, str]:
 
     Raises: UsageError if PBS refuses it.
     """
-    process = subprocess.run(
-        # Absolute, since qsub would take a folder whose name begins with a dash for an option.
-        ["qsub", str(path.absolute())],
-        env=allocation.variables_for_new_job(),
-        capture_output=True,
-        encoding="utf-8",
-        errors="replace",
-        check=False,
-    )
+    # Absolute, since qsub would take a folder whose name begins with a dash for an option.
+    process = submit("qsub", str(path.absolute()))
     if process.returncode:
-        lines = [line.removeprefix("qsub:").strip() for line in process.stderr.splitlines()]
-        reason = "; ".join(filter(None, lines)) or "without saying why"
-        raise UsageError(f"PBS refuses the job: {reason}")
+        raise UsageError(f"PBS refuses the job: {error_text(process.stderr)}")
     # The last line, since a site's wrapper may print a banner first.
     job_id = process.stdout.strip().rpartition("\n")[2]
     if not _JOB_ID.fullmatch(job_id):
@@ -361,23 +352,15 @@ def _without_server(job_id: str) -> str:
 
 
 def _qstat(*words: str) -> tuple[dict[str, dict[str, str]], str]:
-    """Return the attributes of each job that qstat lists, and its error messages.
-
-    A failure does not raise, since following must outlast a server that is busy or restarts.
-    """
-    try:
-        process = subprocess.run(
-            ["qstat", *words], capture_output=True, encoding="utf-8", errors="replace", timeout=60
-        )
-    except (OSError, subprocess.TimeoutExpired) as error:
-        return {}, str(error)
+    """Return the attributes of each job that qstat lists, and its error messages."""
+    out, errors = query("qstat", *words)
     # qstat breaks a long value by a line break and a tab.
-    records = re.split(r"^Job Id: *", process.stdout.replace("\n\t", ""), flags=re.MULTILINE)[1:]
+    records = re.split(r"^Job Id: *", out.replace("\n\t", ""), flags=re.MULTILINE)[1:]
     jobs = {}
     for record in records:
         job_id = _without_server(record.partition("\n")[0])
         jobs[job_id] = dict(re.findall(r"^ +(\S+) = (.*)$", record, re.MULTILINE))
-    return jobs, process.stderr
+    return jobs, errors
 
 
 def _active(job_ids: Sequence[str]) -> set[str] | None:

@@ -65,7 +65,7 @@ SCHEDULERS = {
         reservation=slurm.reservation,
         directives=slurm.directives,
         setup=lambda job: ["resubmits=1"] if job.resubmits else [],
-        trial=slurm.check_with_slurm,
+        trial=slurm.trial,
         enqueue=slurm.enqueue,
         follow=slurm.follow,
         own_launcher="srun",

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import os
 import re
-import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from hpcai.common.text import counted
 from hpcai.errors import HpcaiError, UsageError
-from hpcai.submit import allocation, bash, durations, gpus, launchers
+from hpcai.submit import bash, durations, gpus, launchers
+from hpcai.submit.host_commands import error_text, query, submit
 from hpcai.submit.logs import LogPrinter, status_of
 from hpcai.submit.request import BatchJob, HostFacts, LaunchReport
 
@@ -28,6 +28,24 @@ GPU_VARIABLES = (
     "EXCLUSIVE",
 )
 """sbatch reads these options also from variables with the prefix SBATCH_."""
+
+RESERVED = {
+    **dict.fromkeys(("--job-name", "-J"), "--name"),
+    **dict.fromkeys(("--nodes", "-N"), "--nodes"),
+    **dict.fromkeys(("--ntasks-per-node", "--ntasks", "-n"), "--ranks-per-node"),
+    **dict.fromkeys(("--time", "-t"), "--time"),
+    **dict.fromkeys(("--partition", "-p"), "--partition"),
+    **dict.fromkeys(("--account", "-A"), "--account"),
+    **dict.fromkeys(("--cpus-per-task", "-c"), "--cpus-per-rank"),
+    **dict.fromkeys(("--array", "-a"), "--sweep"),
+    "--gpus-per-task": "--gpus-per-rank",
+    "--signal": "--signal-seconds",
+    **dict.fromkeys(
+        ("--output", "-o", "--chdir", "-D", "--open-mode", "--requeue", "--no-requeue", "--wrap"),
+        "",
+    ),
+}
+"""Options of sbatch that the script needs, each with the option of hpcai.submit that sets it."""
 
 GONE_AFTER = 5
 """Following stops after this many answers in a row that do not list the job."""
@@ -64,10 +82,33 @@ States = dict[str, tuple[str, str]]
 
 
 def check(job: BatchJob) -> None:
-    """Raise UsageError for further options that are not sbatch's, or that the script sets."""
-    from hpcai.submit import checks  # imports the trainer, which plan.py must not wait for
+    """Raise UsageError for a --sbatch that is not an option of sbatch, or that the script sets.
 
-    checks.check_sbatch_options(job.more)
+    Further options come last in the script, and would override what the checks, the requeue and
+    --follow rely on.
+    """
+    for option in job.more:
+        match = re.match(r"--[a-z][a-z-]*|-[A-Za-z]", option)
+        if not match:
+            raise UsageError(
+                f"--sbatch: expected an option of sbatch, as in --sbatch=--qos=high, got {option!r}"
+            )
+        if match[0] in RESERVED:
+            submit_option = RESERVED[match[0]]
+            instead = (
+                f"give {submit_option} instead" if submit_option else "the script depends on it"
+            )
+            raise UsageError(
+                f"--sbatch={option!r}: {match[0]} is set by the script itself; {instead}"
+            )
+        value = option.removeprefix(match[0])
+        # A second option after the space would escape the check above. With nothing after the
+        # space, the option would get an empty value.
+        if value.startswith(" ") and (not value.strip() or value.strip().startswith("-")):
+            raise UsageError(
+                "--sbatch: expected one option each, with its value after = or a space, got "
+                f"{option!r}"
+            )
 
 
 def reservation(job: BatchJob) -> gpus.Reservation:
@@ -171,10 +212,10 @@ def _quote_option(option: str) -> str:
     return " ".join(bash.for_slurm("--sbatch", word) for word in words)
 
 
-def check_with_slurm(job: BatchJob, script: str) -> None:
+def trial(job: BatchJob, script: str) -> None:
     """Raise UsageError if Slurm lacks the launcher's plugin, or would reject the script."""
     if plugin := job.launcher.partition("srun-")[2]:
-        listing = "".join(_query("srun", "--mpi=list"))
+        listing = "".join(query("srun", "--mpi=list"))
         offered = launchers.plugins(listing)
         # --test-only does not see the launcher. A listing without any known plugin proves nothing.
         # All its words are searched, since a site may have a plugin that `plugins` does not know.
@@ -183,19 +224,10 @@ def check_with_slurm(job: BatchJob, script: str) -> None:
                 f"--launcher: expected a plugin of this Slurm ({', '.join(offered)}), got "
                 f"{plugin}; take one, or auto"
             )
-    trial(script)
-
-
-def trial(script: str) -> None:
-    """Test a script by `sbatch --test-only`.
-
-    The script goes to stdin, so that a job that Slurm refuses leaves no file or folder.
-
-    Raises: UsageError with Slurm's message if Slurm would reject the script.
-    """
-    process = _sbatch("--test-only", stdin=script)
+    # The script goes to stdin, so that a job that Slurm refuses leaves no file or folder.
+    process = submit("sbatch", "--test-only", stdin=script)
     if process.returncode:
-        raise UsageError(f"Slurm refuses the job: {_error_text(process.stderr)}")
+        raise UsageError(f"Slurm refuses the job: {error_text(process.stderr)}")
 
 
 def choose_launcher(host: HostFacts, variables: Mapping[str, str]) -> str:
@@ -268,9 +300,9 @@ def enqueue(path: Path) -> tuple[str, str]:
     Raises: Refused, or HpcaiError if the job may be queued.
     """
     # Absolute, since sbatch would take a folder whose name begins with a dash for an option.
-    process = _sbatch("--parsable", str(path.absolute()))
+    process = submit("sbatch", "--parsable", str(path.absolute()))
     if process.returncode:
-        reason = _error_text(process.stderr)
+        reason = error_text(process.stderr)
         # A busy controller may queue the job although its answer is lost, or sbatch is killed.
         if process.returncode < 0 or _LOST_ANSWER.search(reason):
             raise HpcaiError(
@@ -281,32 +313,10 @@ def enqueue(path: Path) -> tuple[str, str]:
     match = re.search(r"^([0-9]+)(?:;(.*))?$", process.stdout.strip().rpartition("\n")[2])
     if not match:
         raise HpcaiError(
-            f"sbatch took {path} but did not say the job's number: {_error_text(process.stdout)}; "
+            f"sbatch took {path} but did not say the job's number: {error_text(process.stdout)}; "
             "squeue --me lists jobs"
         )
     return match[1], match[2] or ""
-
-
-def _sbatch(*words: str, stdin: str | None = None) -> subprocess.CompletedProcess[str]:
-    """Run sbatch with these arguments and capture its output. A failure does not raise.
-
-    If this command runs inside a job, sbatch must not pass that job's variables to the new one.
-    """
-    return subprocess.run(
-        ["sbatch", *words],
-        input=stdin,
-        env=allocation.variables_for_new_job(),
-        capture_output=True,
-        encoding="utf-8",
-        errors="replace",
-        check=False,
-    )
-
-
-def _error_text(stderr: str) -> str:
-    """Join sbatch's lines without their prefixes, since hpcai reports an error in one line."""
-    lines = [re.sub(r"^(sbatch: )?(error: )?", "", line).strip() for line in stderr.splitlines()]
-    return "; ".join(line for line in lines if line) or "without saying why"
 
 
 def follow(job: str, logs: Sequence[Path], cluster: str = "") -> int:
@@ -396,33 +406,9 @@ def _report(job: str, results: States, tasks: int) -> int:
     return max([int(unknown_tasks > 0), *codes.values()])
 
 
-def _query(*command: str) -> tuple[str, str]:
-    """Return stdout and stderr of a Slurm command; both are empty if it is not installed.
-
-    A failure does not raise, since following must outlast a controller that hangs or restarts.
-    """
-    # otherwise Slurm cuts lists of tasks after 64 characters
-    variables = os.environ | {"SLURM_BITSTR_LEN": "0"}
-    try:
-        process = subprocess.run(
-            command,
-            env=variables,
-            capture_output=True,
-            encoding="utf-8",
-            errors="replace",
-            timeout=60,
-        )
-    except subprocess.TimeoutExpired:
-        # The text on stderr makes `_states` count a failed query, not a forgotten job.
-        return "", "timed out"
-    except OSError:
-        return "", ""
-    return process.stdout, process.stderr
-
-
 def _states(job: str, *flags: str) -> States | None:
     """Return the tasks of a job that the controller still knows, or None if the query failed."""
-    out, errors = _query("scontrol", *flags, "show", "job", job)
+    out, errors = query("scontrol", *flags, "show", "job", job)
     # "Invalid job id" is an answer: the controller has forgotten the job. With output, the text on
     # stderr is only a warning.
     failed = errors and not out and "Invalid job id" not in errors
@@ -433,7 +419,7 @@ def _accounted(job: str, *flags: str) -> States:
     """Return the tasks of a job from the accounting database; empty if the site has none."""
     # --allocations leaves out the job's steps, which have states and exit codes of their own.
     table = ("--noheader", "--parsable2", "--allocations", "--format=JobID,State,ExitCode")
-    out, _ = _query("sacct", *flags, *table, "-j", job)
+    out, _ = query("sacct", *flags, *table, "-j", job)
     # An id is 7, 7_2 or 7_[3-5], and a state may have more words, as in "CANCELLED by 1000".
     rows = re.findall(r"^(\d+)(?:_\[?([^]|]+)]?)?\|(\w+)[^|]*\|(\d+:\d+)$", out, re.MULTILINE)
     return {
