@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from shlex import quote
 
@@ -304,46 +304,36 @@ def follow(number: str, logs: Sequence[Path], job_id: str) -> int:
     """Print the tasks' logs until the last job of each has ended; return the largest exit code."""
     printer = LogPrinter(logs)
     # An array's id is 7[].server, and that of its task 2 is 7[2].server.
-    newest_job_by_log = {log: job_id.replace("[]", f"[{task}]") for task, log in enumerate(logs)}
-    exit_code_by_log: dict[Path, int | None] = {}
+    open_jobs = {log: job_id.replace("[]", f"[{task}]") for task, log in enumerate(logs)}
+    codes: dict[str, int | None] = {}
     failed_queries = 0
-    while len(exit_code_by_log) < len(logs) and failed_queries < UNREACHABLE_AFTER:
+    while open_jobs and failed_queries < UNREACHABLE_AFTER:
         printer.print_for_a_while()
-        open_jobs = {
-            log: job for log, job in newest_job_by_log.items() if log not in exit_code_by_log
-        }
-        active = _active(list(open_jobs.values()))
+        active = _active(open_jobs.values())
         failed_queries = failed_queries + 1 if active is None else 0
-        for log, job in open_jobs.items():
+        for log, job in list(open_jobs.items()):
             # A server that does not answer is no sign that the job has ended.
             if active is None or _without_server(job) in active:
                 continue
             # A job names its successor before it ends, so this is read after the query.
-            job_in_status, code = status_of(log)
-            # The run goes on in another job, which is followed from now on.
-            if job_in_status and _without_server(job_in_status) != _without_server(job):
-                newest_job_by_log[log] = job_in_status
-            elif _without_server(job_in_status) == _without_server(job) and code is not None:
-                exit_code_by_log[log] = code
+            newest, code = status_of(log)
+            if newest and _without_server(newest) != _without_server(job):
+                open_jobs[log] = newest
             else:
-                # The job was killed before it could leave its exit code.
-                exit_code_by_log[log] = _exit_status(job)
+                del open_jobs[log]
+                # A job that was killed has left no exit code.
+                codes[job] = _exit_status(job) if code is None else code
     printer.print_new()
 
-    exit_codes = []
-    for log, job in newest_job_by_log.items():
-        code = exit_code_by_log.get(log)
-        if code is None:
-            result = f"no result from PBS; see the log and qstat -x -f '{job}'"
-            # An unknown result counts as a failure, so that `--follow && next` does not go on.
-            exit_codes.append(1)
-        else:
-            result = f"exit code {code}"
-            exit_codes.append(code)
+    codes |= dict.fromkeys(open_jobs.values())
+    for job, code in codes.items():
+        unknown = f"no result from PBS; see the log and qstat -x -f '{job}'"
+        result = unknown if code is None else f"exit code {code}"
         # A sweep may have thousands of tasks, so only the failed ones are named.
         if code != 0 or len(logs) == 1:
             print(f"hpcai.submit: job {job}: {result}", file=sys.stderr, flush=True)
-    return max(exit_codes)
+    # An unknown result counts as a failure, so that `--follow && next` does not go on.
+    return max(1 if code is None else code for code in codes.values())
 
 
 def _without_server(job_id: str) -> str:
@@ -363,7 +353,7 @@ def _qstat(*words: str) -> tuple[dict[str, dict[str, str]], str]:
     return jobs, errors
 
 
-def _active(job_ids: Sequence[str]) -> set[str] | None:
+def _active(job_ids: Iterable[str]) -> set[str] | None:
     """Return the jobs that have not ended; None if the server did not answer."""
     jobs, errors = _qstat("-f", *job_ids)
     # qstat also reports an ended job as an error, but that is an answer. So is any listed job.
