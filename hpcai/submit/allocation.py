@@ -18,6 +18,16 @@ from hpcai.submit import gpus
 WHOLE_NODE = 0.75
 """A job with a larger share of a node's processors has the whole node: sites reserve a few."""
 
+GPU_VARIABLES = (
+    "SLURM_GPUS_PER_TASK",
+    "SLURM_GPUS_PER_NODE",
+    "SLURM_GPUS_PER_SOCKET",
+    "SLURM_GPUS",
+    "SLURM_TRES_PER_TASK",
+    "SLURM_NTASKS_PER_GPU",
+)
+"""Each holds the value of sbatch's option of that name."""
+
 OF_OUTER_JOB = (
     *launcher.JOB_VARIABLES,
     *("PBS_", "NCPUS", "HPCAI_FIRST_JOB", "HPCAI_JOB_FILE", "HPCAI_RESTARTS", "HPCAI_SWEEP_INDEX"),
@@ -144,21 +154,12 @@ def _slurm_gpus(
 
     Each option of sbatch leaves a different variable, and these differ between Slurm's versions.
     """
-    # max(tasks), since ranks on the fullest node get the fewest GPUs. The number of sockets is not
-    # known, so one is assumed.
-    ranks_by_variable = {  # the ranks that share the GPUs which each variable counts
-        "SLURM_GPUS_PER_TASK": 1,
-        "SLURM_GPUS_PER_NODE": max(tasks),
-        "SLURM_GPUS_PER_SOCKET": max(tasks),
-        "SLURM_GPUS": sum(tasks),
-    }
-    for name, sharing_ranks in ranks_by_variable.items():
-        if value := variables.get(name):
-            return gpus.Reservation(gpus.total(value) / sharing_ranks, f"{name}={value}")
-    if per_task := gpus.among_resources(variables.get("SLURM_TRES_PER_TASK", "")):
-        return gpus.Reservation(per_task, "SLURM_TRES_PER_TASK")
-    if sharing_ranks := count(variables.get("SLURM_NTASKS_PER_GPU")):
-        return gpus.Reservation(1 / sharing_ranks, "SLURM_NTASKS_PER_GPU")
+    for name in GPU_VARIABLES:
+        option = name.removeprefix("SLURM_").lower().replace("_", "-")
+        value = variables.get(name)
+        # max(tasks), since ranks on the fullest node get the fewest GPUs.
+        if value and (per_rank := gpus.for_each_rank(option, value, max(tasks), sum(tasks))):
+            return gpus.Reservation(per_rank, f"{name}={value}")
 
     # --gres leaves no variable of its own, but only whole nodes bring GPUs that nobody asked for.
     gpus_on_node = count(variables.get("SLURM_GPUS_ON_NODE"))

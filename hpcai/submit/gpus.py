@@ -51,15 +51,35 @@ def total(counts: str) -> int:
     return sum(int(field) if re.fullmatch("[0-9]{1,9}", field) else 1 for field in last_fields)
 
 
-def among_resources(resources: str) -> int | None:
-    """Return the number of GPUs in Slurm's list of resources; None if it names none.
+def for_each_rank(option: str, value: str, ranks_per_node: int, ranks: int) -> float | None:
+    """Return the GPUs that an option of sbatch reserves for each rank; None if it names none.
 
-    >>> among_resources("cpu=2,gres/gpu:a100=2"), among_resources("nvme:100")
-    (2, None)
+    >>> for_each_rank("tres-per-task", "cpu=2,gres/gpu:a100=2", 4, 8)
+    2.0
+    >>> for_each_rank("gres", "gpu:2", 4, 8), for_each_rank("gres", "nvme:100", 4, 8)
+    (0.5, None)
     """
-    # --gres says gpu. A list of trackable resources says gres/gpu or gres:gpu.
-    entries = [entry for entry in resources.split(",") if re.match(r"(gres[/:])?gpu\b", entry)]
-    return total(",".join(entries)) if entries else None
+    sharing_ranks = {
+        "gpus": ranks,
+        "gpus-per-node": ranks_per_node,
+        "gpus-per-socket": ranks_per_node,  # the number of sockets is not known, so one is assumed
+        "gpus-per-task": 1,
+        "gres": ranks_per_node,
+        "tres-per-task": 1,
+    }
+    # This option counts ranks for each GPU, the inverse of the others.
+    if option == "ntasks-per-gpu":
+        # A count of 0 is left for sbatch to refuse.
+        return 1 / max(1, total(value))
+    if option not in sharing_ranks:
+        return None
+    # --gres=none is a request for no GPUs, which differs from no request.
+    if value == "none":
+        return 0
+    # --gres says gpu, and --tres-per-task gres/gpu or gres:gpu. Both may list other resources too.
+    if not option.startswith("gpus"):
+        value = ",".join(re.findall(r"(?:^|,)(?:gres[/:])?(gpu\b[^,]*)", value))
+    return total(value) / sharing_ranks[option] if value else None
 
 
 def takes_device(command: Sequence[str]) -> bool:

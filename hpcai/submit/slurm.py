@@ -129,7 +129,9 @@ def reservation(job: BatchJob) -> gpus.Reservation:
 
     requests = []
     for name, (value, source) in options.items():
-        per_rank = _gpus_per_rank(name, value, job)
+        per_rank = gpus.for_each_rank(
+            name, value, job.ranks_per_node, job.nodes * job.ranks_per_node
+        )
         if per_rank is not None:
             requests.append(gpus.Reservation(per_rank, source))
     # Without --exclusive a job shares its nodes, as it does with --exclusive=user or mcs.
@@ -137,30 +139,6 @@ def reservation(job: BatchJob) -> gpus.Reservation:
     shares_nodes = exclusive in ("user", "mcs")
     # Several options may ask for GPUs, and the largest request tells whether any stay idle.
     return max(requests, default=gpus.Reservation(whole_nodes=not shares_nodes))
-
-
-def _gpus_per_rank(option: str, value: str, job: BatchJob) -> float | None:
-    """Return the GPUs that an option of sbatch reserves for each rank; None for other options."""
-    sharing_ranks = {
-        "gpus": job.nodes * job.ranks_per_node,
-        "gpus-per-node": job.ranks_per_node,
-        "gpus-per-socket": job.ranks_per_node,  # at least; the number of sockets is not known here
-        "gpus-per-task": 1,
-        "gres": job.ranks_per_node,
-        "tres-per-task": 1,
-    }
-    # This option counts ranks for each GPU, the inverse of the others.
-    if option == "ntasks-per-gpu":
-        # A count of 0 is left for sbatch to refuse.
-        return 1 / max(1, gpus.total(value))
-    if option not in sharing_ranks:
-        return None
-    # --gres=none is a request for no GPUs, which differs from no request.
-    if value == "none":
-        return 0
-    # --gres and --tres-per-task may also list other resources, such as nvme:100.
-    count = gpus.total(value) if option.startswith("gpus") else gpus.among_resources(value)
-    return None if count is None else count / sharing_ranks[option]
 
 
 def directives(job: BatchJob, requeues: bool) -> list[str]:
