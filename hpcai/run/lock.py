@@ -30,7 +30,7 @@ from typing import Any, NamedTuple
 
 from hpcai.common import log, strict_json
 from hpcai.common.batch_job import batch_job
-from hpcai.common.text import one_line
+from hpcai.common.text import one_line, printable
 from hpcai.errors import FolderTaken, UsageError
 
 NAME = ".lock"
@@ -306,8 +306,7 @@ def describe_holder(text: bytes) -> str:
         f"process {holder.get('pid')} on {holder.get('host')}{job}, since {holder.get('since')}"
     )
     # The file may have any content, which must not put control characters on the user's terminal.
-    printable = "".join(character if character.isprintable() else "?" for character in description)
-    return printable[:MAX_DESCRIPTION_CHARACTERS]
+    return printable(description)[:MAX_DESCRIPTION_CHARACTERS]
 
 
 def _open(path: Path, access: int = os.O_RDWR | os.O_CREAT) -> int:

@@ -535,18 +535,10 @@ def _job(
     scheduler = SCHEDULERS[args.scheduler]
     # abspath resolves a final "..", and the root directory has no name.
     default_name = scheduler.job_name(os.path.basename(os.path.abspath(folder)) or "hpcai")
-    job = BatchJob(
+    # An option goes into the field of its name, unless it is converted below.
+    given = {name: value for name, value in vars(args).items() if name in BatchJob._fields}
+    job = BatchJob(**given)._replace(
         name=default_name if args.name is None else args.name,
-        nodes=args.nodes,
-        ranks_per_node=args.ranks_per_node,
-        time=args.time,
-        partition=args.partition,
-        account=args.account,
-        cpus_per_rank=args.cpus_per_rank,
-        gpus_per_rank=args.gpus_per_rank,
-        signal_seconds=args.signal_seconds,
-        max_restarts=args.max_restarts,
-        launcher=args.launcher,
         elastic=elastic,
         folder=str(folder),
         python=sys.executable,
@@ -555,14 +547,8 @@ def _job(
         tasks=tasks,
         # --sbatch or --qsub: each option is named after the command that it serves.
         more=list(getattr(args, scheduler.command)),
-        max_parallel=args.max_parallel,
-        scheduler=args.scheduler,
-        select=args.select,
         checkpoints=args.checkpoints or "",
-        checkpoint_order=args.checkpoint_order,
         restart_args=torch_options.split_arguments(args.restart_args),
-        save_signal=args.save_signal,
-        save_command=args.save_command,
         done_when=args.done_when or "",
         fills_command=args.fill_command,
         resubmits=args.resubmit,

@@ -6,6 +6,7 @@ import re
 import unicodedata
 
 from hpcai.common import urls
+from hpcai.common.text import short_repr
 from hpcai.errors import UsageError
 
 LINE_BYTES = 4096
@@ -34,7 +35,7 @@ def check(label: str, text: str) -> None:
         if unicodedata.category(character) in ("Cc", "Cs") or character in "\u2028\u2029":
             raise UsageError(
                 f"{label} has {character!r} in it, which a batch script cannot hold; take it out: "
-                f"{_short(text)}"
+                f"{short_repr(text)}"
             )
 
 
@@ -53,7 +54,7 @@ def for_slurm(label: str, text: str) -> str:
     if len(quoted.encode()) > LINE_BYTES:
         raise UsageError(
             f"{label} is too long for a line that Slurm reads ({LINE_BYTES:,} bytes): "
-            f"{_short(text)}"
+            f"{short_repr(text)}"
         )
     return quoted
 
@@ -79,12 +80,7 @@ def log_pattern(folder: str, name: str) -> str:
     if "\\" in folder:
         raise UsageError(
             "Slurm writes no log into a folder with a backslash in its name, got "
-            f"{_short(folder)}; give another as --run-dir"
+            f"{short_repr(folder)}; give another as --run-dir"
         )
     # Slurm reads %% as a plain %. rstrip keeps the root directory from giving //NAME.
     return f"{folder.rstrip('/').replace('%', '%%')}/{name}"
-
-
-def _short(text: str) -> str:
-    """Quote a text for a one-line message: with control characters visible, and cut if long."""
-    return repr(text if len(text) <= 80 else f"{text[:60]}...{text[-10:]}")
