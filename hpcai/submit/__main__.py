@@ -435,7 +435,7 @@ def _submit(args: SubmitOptions, words: list[str]) -> int:
     folder = Path(str(job.folder))
     with _writing_script(folder / f"{submission.stem}{scheduler.suffix}", submission.text) as path:
         job_number, address = scheduler.enqueue(path)
-    for note in dict.fromkeys([*submission.notes, *scheduler.caveats(job)]):  # each note once
+    for note in dict.fromkeys(submission.notes):  # each note once
         _say(note)
     # The names that slurm.directives and pbs.setup give the logs.
     stem = f"{args.scheduler}-{job_number}"

@@ -59,28 +59,12 @@ def check(job: BatchJob) -> list[str]:
         _check_save_command(job.save_command)
     tasks = require_own(job, "checkpoints")
     notes = []
-    # Single quotes protect the *, but also keep the shell from expanding $NAME.
-    if re.search(r"\$[{A-Za-z_]", job.checkpoints):
-        notes.append(
-            f"warning: --checkpoints {job.checkpoints!r} keeps its $ as text, so it may match "
-            "nothing. To expand a variable, put the pattern in double quotes"
-        )
     # A name with a number and no wildcard is probably what the shell made of an unquoted *. Only
     # the stem counts, since the digits of run1/last.h5 number no checkpoint.
     if not glob.has_magic(job.checkpoints) and re.search("[0-9]", Path(job.checkpoints).stem):
         notes.append(
             f"warning: --checkpoints {job.checkpoints!r} matches only this one checkpoint. If "
             "your shell has expanded a *, put the pattern in quotes"
-        )
-    if not any(PLACEHOLDER in word for word in job.restart_args):
-        # After a task's values are filled in, a remaining {NAME} is probably a misspelled
-        # placeholder.
-        words = (tasks[0] if tasks else job).restart_args
-        unknown = re.search(r"\{\w*\}", " ".join(words))
-        cause = f"warning: {unknown[0]} in --restart-args stays text, so " if unknown else ""
-        notes.append(
-            f"{cause}the program must find its newest checkpoint by itself; to pass it, write "
-            f"--restart-args='--YOUR-OPTION {PLACEHOLDER}'"
         )
     try:
         with globbing.within(SEARCH_S):

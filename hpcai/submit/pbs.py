@@ -89,15 +89,6 @@ def check(job: BatchJob) -> None:
             raise UsageError(f"--select: expected an integer for {name}, got {chunk[name]!r}")
 
 
-def caveats(job: BatchJob) -> list[str]:
-    """Return what PBS does differently from what the job's options promise."""
-    if job.max_parallel:
-        return [
-            "--max-parallel: a task that goes on in a new job no longer counts toward PBS's limit"
-        ]
-    return []
-
-
 def _split(option: str) -> tuple[str, str]:
     """Return the flag and the value of an option of qsub.
 

@@ -31,7 +31,6 @@ class BatchSystem(NamedTuple):
     how_to_cancel: str
     job_name: Callable[[str], str]
     check: Callable[[BatchJob], None]
-    caveats: Callable[[BatchJob], list[str]]
     reservation: Callable[[BatchJob], gpus.Reservation]
     directives: Callable[[BatchJob, bool], list[str]]
     setup: Callable[[BatchJob], list[str]]
@@ -61,7 +60,6 @@ SCHEDULERS = {
         how_to_cancel="scancel {job} ends it",
         job_name=str,
         check=slurm.check,
-        caveats=lambda job: [],
         reservation=slurm.reservation,
         directives=slurm.directives,
         setup=lambda job: ["resubmits=1"] if job.resubmits else [],
@@ -87,7 +85,6 @@ SCHEDULERS = {
         how_to_cancel="qdel ends it; after a restart the log names the new job",
         job_name=pbs.job_name,
         check=pbs.check,
-        caveats=pbs.caveats,
         reservation=pbs.reservation,
         directives=pbs.directives,
         setup=pbs.setup,

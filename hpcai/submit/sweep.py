@@ -7,14 +7,12 @@ from __future__ import annotations
 
 import itertools
 import math
-import os
 from collections.abc import Sequence
 from pathlib import Path
 
 from hpcai.common.options import flag
 from hpcai.common.text import did_you_mean
 from hpcai.errors import UsageError
-from hpcai.submit.checks import NAME_BYTES
 from hpcai.train.options.options import Options, hint_for
 from hpcai.train.planning.files import read_options
 
@@ -48,13 +46,11 @@ def axes(sweeps: Sequence[str]) -> dict[str, list[str]]:
         twice.
     """
     varied: dict[str, list[str]] = {}
-    for text in sweeps:
-        name, values = _axis(text)
+    known = [field.replace("_", "-") for field in Options.__dataclass_fields__]
+    for name, values in map(_axis, sweeps):
         # Both spellings become one name, so that an option given twice is noticed.
         name = name.replace("_", "-")
-        is_option = name.replace("-", "_") in Options.__dataclass_fields__
-        if not is_option or name in FIXED or name in varied:
-            known = [field.replace("_", "-") for field in Options.__dataclass_fields__]
+        if name not in known or name in FIXED or name in varied:
             # A real option that is fixed or repeated is no misspelling.
             hint = ""
             if name not in known:
@@ -155,11 +151,6 @@ def runs(arguments: Sequence[str], sweeps: Sequence[str]) -> list[tuple[list[str
                 "becomes _; rename a value"
             )
         folders.add(subfolder)
-        if len(os.fsencode(subfolder)) > NAME_BYTES:
-            raise UsageError(
-                f"--sweep names a folder by its values: {subfolder[:60]!r}... has more than "
-                f"{NAME_BYTES} bytes; vary less"
-            )
         flags = [f"--{name}={value}" for name, value in pairs]
         flags.append(f"--run-dir={Path(str(base.run_dir)) / subfolder}")
         # Runs that shared a directory would resume from each other's checkpoints.

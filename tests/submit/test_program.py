@@ -326,9 +326,7 @@ def test_the_program_of_hpcai_torch_is_checked(capsys, tmp_path, words, site, co
 @pytest.mark.parametrize(
     "pattern, restart, phrase",
     [
-        ("$SCRATCH/*.pt", "{checkpoint}", "double quotes"),
         ("out/step-1.pt", "{checkpoint}", "only this one"),
-        ("*.pt", "{ckpt}", "{ckpt} in --restart-args stays text"),
         ("last.h5", "{checkpoint}", ""),
     ],
 )

@@ -321,7 +321,7 @@ OWN = {
         ["--sweep", f"seed={','.join(map(str, range(10_001)))}"],
         "asks for 10,001 runs and allows 10,000 at most",
     ),
-    "a sweep of long names": (["--sweep", f"data=digits,csv:{'x' * 300}"], "more than 255 bytes"),
+    "a sweep of long names": (["--sweep", f"data=digits,csv:{'x' * 300}"], "name too long"),
 }
 
 
