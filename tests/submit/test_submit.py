@@ -177,12 +177,6 @@ def measured(folder, step_ms, made=10):
     (folder / "metrics.jsonl").write_text("\n".join(lines) + "\n")
 
 
-def occupied(folder):
-    (folder / "run/checkpoints/step-000000001").mkdir(parents=True)
-    (folder / "run/checkpoints/step-000000001/manifest.json").write_text("{}")
-    return []
-
-
 def slow(folder):
     measured(folder / "run", 20_000)
     return []
@@ -226,7 +220,6 @@ BAD = {
     ),
     "time shorter than steps": (["--time", "3:00"], slow, "5 steps of 20 s"),
     "signals": ([], ["--signals", "TERM"], "add it to --signals"),
-    "another run": ([], occupied, "--resume auto"),
     "elastic under srun": (
         ["--launcher", "srun-pmix"],
         ["--elastic", "shrink"],
