@@ -80,7 +80,7 @@ def check(options: Options, ranks: int, time: str, lead_s: int) -> None:
     # The plot is drawn after the training, which is a late time to miss its library.
     if options.plot:
         plots.require_matplotlib()
-    _require_data(options)
+    data(options)  # raises if it cannot be read
     folders = named.local_folders()
     output_files = [Path(path) for path in (options.metrics_file, options.trace_file) if path]
     for folder in [*folders, *(path.parent for path in output_files)]:
@@ -258,8 +258,11 @@ def check_program(folder: Path, time: str, lead_s: int) -> None:
     walltime.check(time, lead_s)
 
 
-def _require_data(options: Options) -> None:
-    """Raise UsageError if the data cannot be read. Large files only have to exist."""
+def data(options: Options) -> Dataset | None:
+    """Return the data set, or None if its files are too large to read here.
+
+    Raises: UsageError if it cannot be read.
+    """
     data_dir = Path(options.data_dir) if options.data_dir else None
     # A loader reads its data while it trains, so only the folder is checked. A URL or a pattern is
     # no path whose existence could be tested.
@@ -267,13 +270,14 @@ def _require_data(options: Options) -> None:
         place = sources.place_of(options.data, options.data_dir)
         if not re.search(r"://|[*?[{]", place) and not Path(place).exists():
             raise UsageError(f"--data {options.data}: expected a folder, but there is no {place}")
-        return
+        return None
     try:
         # A user's own function (module:function) has no files whose size could be known.
         files = [] if own_name.is_own(options.data) else sources.files(options.data, data_dir)
-        if sum(path.stat().st_size for path in files) <= SMALL_BYTES:
-            # As the job does, so that a stored run's data are read by its rules.
-            resolve.load_local(TrainingSettings.of(options.replace(resume="auto")))
+        if sum(path.stat().st_size for path in files) > SMALL_BYTES:
+            return None
+        # As the job does, so that a stored run's data are read by its rules.
+        return resolve.load_local(TrainingSettings.of(options.replace(resume="auto")))
     except (HpcaiError, OSError) as error:
         # Before a job is queued, unreadable data is a mistake in the command: exit code 2.
         raise UsageError(str(error)) from None
