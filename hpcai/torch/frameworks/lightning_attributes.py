@@ -94,10 +94,10 @@ class ModuleAttributes:
         trainer = self._trainer
         classes: Any = sys.modules[type(trainer._results).__module__]
 
-        class RestoredMetadata(classes._Metadata):  # type: ignore[misc]
+        class RestoredMetadata(classes._Metadata):  # type: ignore[misc, unused-ignore]
             def __ne__(self, other: object) -> bool:
                 # `self.log` refuses other options than these, but no file holds a process group.
-                vars(self).update(vars(other))
+                self.__dict__.update(vars(other))
                 return False
 
         meta = RestoredMetadata(**options)

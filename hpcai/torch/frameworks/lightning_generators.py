@@ -41,7 +41,8 @@ def of_program(trainer: Any) -> ByName:
 
 def of_loaders(loaders: list[Any]) -> ByName:
     """Return the generators of loaders, samplers, data sets and transforms, by their paths."""
-    found, level = {}, {}
+    found: ByName = {}
+    level = {}
     for index, loader in enumerate(loaders):
         _, sampler = samplers_of(loader)
         level[f"loader {index}"] = getattr(loader, "generator", None)

@@ -371,7 +371,7 @@ def _gather(trainer: Any, own: RankFitState) -> dict[int, RankFitState]:
     if states is None:
         return {trainer.global_rank: own}
     # pickle writes one object once, and most ranks have equal generators.
-    return tree_map_only(str, sys.intern, dict(enumerate(states)))  # type: ignore[no-any-return]
+    return tree_map_only(str, sys.intern, dict(enumerate(states)))
 
 
 def _position_loaders(loop: Any, states: dict[int, Any], within_epoch: bool) -> None:
