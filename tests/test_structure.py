@@ -164,7 +164,7 @@ def test_a_run_of_one_array_saves_and_resumes_without_data_and_nn(tmp_path):
 import sys, numpy, hpcai
 for steps in (1, 2):
     x = numpy.zeros(1)
-    with hpcai.Run(sys.argv[1]) as run:
+    with hpcai.Run(sys.argv[1], resume="auto") as run:
         run.track(x=x)
         for _ in run.steps(steps):
             x += steps
