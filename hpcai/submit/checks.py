@@ -22,6 +22,7 @@ from hpcai.common.log import advisory
 from hpcai.common.text import did_you_mean
 from hpcai.common.version import PACKAGE_DIR
 from hpcai.data import sources
+from hpcai.data.dataset import Dataset
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.run.queue.continuation import IN_REQUEUE, is_asked_by_variable
 from hpcai.submit import walltime
