@@ -68,8 +68,11 @@ class Breaks:
         `is_held`: the program may take more items, so only a `break` or `return` ends the loop.
         """
         frame: Any = sys._getframe(2)
-        # Generators, such as tqdm's, only pass the drop on.
+        # Generators, such as tqdm's, only pass the drop on, unless an exception is leaving them.
         while frame.f_code.co_flags & inspect.CO_GENERATOR or frame.f_globals is globals():
+            if frame.f_globals is not globals() and _has_raised(frame):
+                self._steps.failed_step = self._steps.job.step
+                return
             frame = frame.f_back
         operation = dis.opname[frame.f_code.co_code[frame.f_lasti]]
         # These instructions cannot raise. FOR_ITER drops a zip or an islice that has ended or
@@ -150,4 +153,7 @@ def is_clean_exit(error: BaseException) -> bool:
 
 def _has_raised(frame: FrameType) -> bool:
     """Return whether an exception passes through a frame, which `sys.exception` hides just now."""
-    return TracebackType in map(type, gc.get_referrers(frame))
+    tracebacks = (one for one in gc.get_referrers(frame) if type(one) is TracebackType)
+    operations = {dis.opname[frame.f_code.co_code[one.tb_lasti]] for one in tracebacks}
+    # A generator that is closed gets its GeneratorExit where it waits, which is no error.
+    return bool(operations - {"YIELD_VALUE", "RESUME", "CLEANUP_THROW"})

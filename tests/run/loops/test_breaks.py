@@ -63,6 +63,16 @@ def zips(items, step):
         step()
 
 
+def slices_a_generator(items, step):
+    for _ in itertools.islice((item for item in items()), 3):
+        step()
+
+
+def steps_in_a_generator(items, step):
+    for _ in (step() for _ in items()):
+        pass
+
+
 def stored(folder):
     with hpcai.Run(None, threads.alone(), resume=folder) as run:
         return run.track(weights=np.zeros(1)).item(), run.step
@@ -72,7 +82,7 @@ def stored(folder):
     "loop, leave",
     [
         *itertools.product(LOOPS, [breaks, returns, breaks_from_a_bar]),
-        *itertools.product(["steps", "batches"], [slices, zips]),
+        *itertools.product(["steps", "batches"], [slices, zips, slices_a_generator]),
     ],
 )
 def test_a_loop_that_is_left_is_saved_and_stays_ended(tmp_path, loop, leave):
@@ -110,6 +120,21 @@ def test_loops_follow_those_that_were_left(tmp_path):
     assert made == [[0, 1], [0, 2], [1, 1], [1, 2], 4, 5, 6, 7]
 
 
+def test_a_preemption_within_a_generator_does_not_end_its_epochs(tmp_path):
+    def batches(run):
+        for _ in run.epochs(2):
+            yield from run.batches([1], data="own")
+            yield from run.batches([2, 3], data="own")
+
+    def body(run, make):
+        for batch in batches(run):
+            make(batch)
+
+    for step in range(7):
+        made = start(tmp_path, body, leave_at=step, resume="auto")
+    assert made == [1, 2, 3] * 2
+
+
 def test_a_loop_may_be_taken_in_parts_but_not_after_a_break():
     def body(run, make):
         steps = run.steps(9)
@@ -143,7 +168,9 @@ def test_a_clean_exit_saves(tmp_path, loop):
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-@pytest.mark.parametrize("leave", [breaks, returns, breaks_from_a_bar, slices])
+@pytest.mark.parametrize(
+    "leave", [breaks, returns, breaks_from_a_bar, slices, steps_in_a_generator]
+)
 @pytest.mark.parametrize("is_caught_within", [False, True])
 def test_an_exception_saves_no_half_step(tmp_path, loop, leave, is_caught_within):
     def body(run, make):
