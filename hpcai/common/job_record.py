@@ -51,6 +51,7 @@ class JobRecord(NamedTuple):
         has_begun, has_finished: whether any training has begun, and the last one has finished.
         has_progressed: whether the job has got further; see run/queue/requeue.py.
         has_repeated: whether it has only trained steps again that it had saved.
+        has_own_handler: whether the program had a handler for USR1 or TERM when it ended.
         stale_stop: the version of the file of --save-command before its first launch.
 
     Of the job:
@@ -74,6 +75,7 @@ class JobRecord(NamedTuple):
     has_finished: bool = False
     has_progressed: bool = False
     has_repeated: bool = False
+    has_own_handler: bool = False
     finished: tuple[str, ...] = ()
     idle_allocations: int = 0
     is_resumable: bool = False
@@ -104,7 +106,8 @@ class JobRecord(NamedTuple):
 
     def for_new_allocation(self) -> JobRecord:
         """Return the record with which job.sh begins an allocation."""
-        flags = ("is_preempted", "has_begun", "has_finished", "has_progressed", "has_repeated")
+        flags = ["is_preempted", "has_begun", "has_finished", "has_progressed", "has_repeated"]
+        flags.append("has_own_handler")
         cleared: dict[str, Any] = dict.fromkeys(flags, False)
         return self._replace(is_supervised=True, can_resume=True, final_code=-1, **cleared)
 

@@ -219,6 +219,11 @@ class Job:
         self.step = self.saved_step = self.reported_step = step
         return result
 
+    @property
+    def was_passed(self) -> bool:
+        """As `RequeueGuard.was_passed`; on all ranks alike."""
+        return self._requeue.was_passed
+
     def resume_only_if_asked(self, reason: str) -> None:
         """Note that no checkpoint of this run is whole. `reason` ends with the cure."""
         if self.folder is not None and self.settings.resume != "auto":

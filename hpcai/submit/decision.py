@@ -57,6 +57,7 @@ class JobEnd(NamedTuple):
         client: what the last training of hpcai, Lightning or Trainer did: "stopped" for a signal,
             "finished", or just "began"; "" if there was none.
         can_resume: False if that training never resumes, or only if the user asks.
+        has_own_handler: whether the program itself may have answered a signal after that training.
         is_resumable: whether the job has had a training before, or has ended with 85.
         idle_time_limits, max_idle: the time limits reached since the last progress, this one
             included; and how many end the job.
@@ -86,6 +87,7 @@ class JobEnd(NamedTuple):
     max_restarts: int = 100
     client: str = ""
     can_resume: bool = True
+    has_own_handler: bool = False
     is_resumable: bool = False
     idle_time_limits: int = 0
     max_idle: int = 1
@@ -123,7 +125,10 @@ class JobEnd(NamedTuple):
         if self.done_when:
             return self.is_done
         # A program with its own checkpoints may end its training early, in order to save.
-        return self.client == "finished" and self.kind != "checkpoints"
+        if self.kind == "checkpoints":
+            return False
+        # A handler of its own may exit with 0 between two trainings.
+        return self.client == "finished" and not (self.has_own_handler and self.doubt)
 
     @property
     def forbids_requeue(self) -> bool:

@@ -184,6 +184,7 @@ def facts_of(report: LaunchReport, record: JobRecord, restarts: Restarts | None)
         max_restarts=count(report.max_restarts),
         client=record.client,
         can_resume=record.can_resume,
+        has_own_handler=record.has_own_handler,
         is_resumable=record.is_resumable,
     )
     # Only a failure soon after a restart may be the checkpoint's fault.

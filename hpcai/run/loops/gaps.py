@@ -132,8 +132,8 @@ class Gaps:
             return
         # Without its checkpoint, the start of an epoch sees the state of the epoch's middle.
         if following and following.number and (following.follows_code or self.has_overflowed):
-            has_guard = self.is_guarded or any(GUARD in code.co_names for code, _ in calls)
-            if not votes.any_true(self._job.comm, has_guard):
+            is_guarded = self.is_guarded or has_guard(calls)
+            if not votes.any_true(self._job.comm, is_guarded):
                 raise CheckpointError(
                     "expected the checkpoint of each finished loop, for the code that follows it, "
                     f"got none from before {following}; {_ADVICE}"
@@ -152,6 +152,11 @@ class Gaps:
                     self._tracked.rewind(reader, bool(job.source.origin))
                     self.rewound_step = step
         return step == self.rewound_step
+
+
+def has_guard(calls: Calls) -> bool:
+    """Return whether a function on the way to a loop asks `Run.is_catching_up`."""
+    return any(GUARD in code.co_names for code, _ in calls)
 
 
 def _open(location: str, step: int) -> format.CheckpointReader:

@@ -338,7 +338,10 @@ class LoopProgram:
         self.gaps.rewind(following, calls)
         # A program that skips its finished batches by `islice` counts them by `run.step`.
         is_shown = following and following.number and "islice" not in caller.f_code.co_names
-        self.passed_step = self.gaps.rewound_step if is_shown else None
+        is_guarded = following and not following.follows_code and gaps.has_guard(calls)
+        self.passed_step = (
+            following.first_step if following and is_shown and not is_guarded else None
+        )
         self.gaps.note_values()
         if outer is not None:
             is_called_later = not outer.last_count and gaps.calls_later_loop(calls, outer.calls)
@@ -635,6 +638,11 @@ class LoopProgram:
         self._epochs.replays.stored_rule = about["wrapper_rule"]
         read_member = functools.partial(self.tracked.implicit.saved_member, saved)
         self._epochs.resume_rank(read_member, saved.ranks == job.comm.size)
+        # A stop that the program's next training has followed was no time budget, and stays.
+        if job.was_passed and about["loops"] and not job.source.origin:
+            last = about["loops"][-1]
+            if last["end"] is None and not last["has_batches"] and job.step != last["total"]:
+                last["end"] = job.step
         self.loops.resume(about, job.step, is_branch=bool(job.source.origin))
         # A branch may well train on other files.
         if not job.source.origin:

@@ -138,7 +138,8 @@ def _same_stage(
             return key
     # Settings may hold a start's own id, or the user has raised a limit. But a program may skip its
     # finished stages, so only the user's word gives a finished one to other settings.
-    for key, work in list(stages.items())[:1]:
+    # Each command of a job counts from 0, so that number tells only the first of these works.
+    for key, work in list(stages.items())[: None if start.number else 1]:
         # With a lower limit, the program loads its weights and counts the remaining steps itself.
         is_open = not work.is_finished and start.limit >= work.limit
         if work.number == start.number and (may_extend or is_open):

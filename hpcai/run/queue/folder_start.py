@@ -103,6 +103,9 @@ def folder_start(folder: RunFolder, stage: Any, may_displace: bool) -> FolderSta
             if work.lineage == present.lineage != "" or continuation.is_requeue(start, work)
         }
         works = aside | works
+    if not (may_displace or is_asked or resume == "auto"):
+        # A later Run of the program has trained on here, so this one's final state is gone.
+        works = {path: work for path, work in works.items() if work.number <= start.number}
     run_dir = continuation.continued_work(start, works, resume, is_asked)
 
     if run_dir is None and folder.has_unfinished_branch():

@@ -21,11 +21,13 @@ to the same verdict.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import functools
 import hashlib
 import os
 import re
+import signal
 import sys
 from pathlib import Path
 from typing import Any
@@ -80,6 +82,9 @@ class _Allocation:
         # them here, but without claiming that job.sh supervises the job.
         is_supervised = self.earlier.is_supervised
         self.record = self.earlier.for_new_allocation()._replace(is_supervised=is_supervised)
+        if is_supervised and self.earlier.is_preempted:
+            # An earlier command of this allocation has stopped, and still needs the requeue.
+            self.record = self.earlier._replace(has_begun=False)
         self.finished = 0
         self.has_warned = False
         self.stopped: str | None = None
@@ -271,6 +276,21 @@ class RequeueGuard:
         # The dict drops duplicates and keeps the order, so the limit forgets the oldest digests.
         finished = tuple(dict.fromkeys((*finished, self._digest)))[-MAX_FINISHED:]
         self._update(has_finished=True, has_repeated=False, finished=finished)
+        if allocation.finished == 1:
+            atexit.register(self._note_handlers)
+
+    def _note_handlers(self) -> None:
+        """Note whether a handler of the program's own may have ended it, before its last stage."""
+        handlers = map(signal.getsignal, (signal.SIGUSR1, signal.SIGTERM))
+        modules = [str(getattr(one, "__module__", "")) for one in handlers if callable(one)]
+        if not all(module.startswith("hpcai.") for module in modules):
+            self._update(has_own_handler=True)
+
+    @property
+    def was_passed(self) -> bool:
+        """Whether the program had gone on to a later training before it was requeued."""
+        earlier = self._allocation.earlier
+        return self._digest in earlier.finished and earlier.directory not in ("", self._directory)
 
     def abandon(self, error: BaseException) -> None:
         """Note that an exception has left the training.

@@ -70,6 +70,7 @@ class ImplicitState:
         self._given_to_all = ""  # the digest of a stream that all GPUs got (see `_set_generators`)
         self._seeds: dict[str, str] = {}  # a digest of each generator, as the program seeded it
         self.streams = _NOTHING  # the generators in the latest checkpoint
+        self.rewound: SavedState | None = None  # that of `TrackedState.rewind`
         self._streams_before = _NOTHING  # and at the end of the loop before this one
         self._marks: dict[Any, StateNode] = {}  # and at places within the open epochs
         self._tracked_ids: set[int] = set()  # generators that the program tracks itself
@@ -214,7 +215,10 @@ class ImplicitState:
         # Read at the first skipped loop only. The others get the same streams.
         if self.streams is _NOTHING:
             self.streams = self._by_number(_saved_tree(saved, "before"))
-        self._set_generators(self.streams.members)
+        streams = self.streams
+        if self.rewound is not None:  # the code after an earlier loop has its own checkpoint
+            streams = self._by_number(_saved_tree(self.rewound, "generators"))
+        self._set_generators(streams.members)
 
     def restore(self, saved: SavedState, ranks: StateRanks, is_branch: bool) -> None:
         """Continue from a checkpoint. Collective.

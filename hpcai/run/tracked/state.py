@@ -278,6 +278,7 @@ class TrackedState:
         resumed = self._resumption.saved
         saved = resumed if reader is None else SavedState(reader, self.ranks)
         other = Resumption(saved, self.ranks, self.gpus, fits=True)
+        self.implicit.rewound = None if reader is None else saved
         self.note_restored()
         trees = self._trees(self.values)
         other.note_dtensors(trees)

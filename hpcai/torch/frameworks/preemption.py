@@ -18,10 +18,12 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, NoReturn
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch.nn.parameter import is_lazy
 from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.utils._pytree import tree_leaves
 
 from hpcai.comm import Communicator
 from hpcai.comm.launch.launcher import launch
@@ -45,6 +47,9 @@ ESTIMATE_MARGIN = 1.5
 
 MAX_SPARE_S = 600.0
 """Longest time to keep training after a signal, so that a manual signal takes effect soon."""
+
+OUTLINE_ROWS = 100
+"""So many rows, spread over an array, tell folds apart and are quick to print."""
 
 _held = contextlib.ExitStack()
 
@@ -92,11 +97,30 @@ def trains_alone(ranks: int) -> bool:
 
 
 def outline(parameters: Iterable[Any], samples: Any) -> Any:
-    """Return a model's shapes, and which samples a `Subset` has: they tell folds apart."""
+    """Return a model's shapes, and some of the data that are in memory: they tell folds apart.
+
+    No sample is fetched, since that may draw random numbers, or open files before workers fork.
+    """
     shapes = [tuple(one.shape) for one in parameters if not is_lazy(one)]
-    is_subset = isinstance(samples, torch.utils.data.Subset)
-    # A hundred of the indices tell folds apart, and are quick to print.
-    return shapes, samples.indices[:: len(samples) // 100 + 1] if is_subset else None
+    if isinstance(samples, torch.utils.data.Subset):
+        return shapes, _some_of(samples.indices)
+    members = getattr(samples, "__dict__", {}).values()
+    # Lists are thinned out first, since one may hold millions of samples.
+    some = [_some_of(one) if type(one) is list else one for one in (samples, *members)]
+    # Exact types: a memmap would be read, and the `repr` of objects holds their addresses.
+    arrays = [one for one in tree_leaves(some) if type(one) in (torch.Tensor, np.ndarray)]
+    dense = [one for one in arrays[:OUTLINE_ROWS] if one.ndim and _is_plain(one)]
+    return shapes, [repr(_some_of(one)) for one in dense]
+
+
+def _is_plain(array: Any) -> bool:
+    if isinstance(array, np.ndarray):
+        return array.dtype != object
+    return array.is_cpu and array.layout == torch.strided
+
+
+def _some_of(rows: Any) -> Any:
+    return rows[:: len(rows) // OUTLINE_ROWS + 1]
 
 
 def announce_resume(owner: ownership.Ownership) -> None:

@@ -52,6 +52,7 @@ TABLE = {
     "a finished stage is skipped":     (REQUEUE._replace(stage="lr 2"), [FINISHED, SECOND_STAGE], IN_REQUEUE, 1),
     "a stage that had not begun":      (REQUEUE._replace(stage="lr 2"), [FINISHED], IN_REQUEUE, None),
     "only a later stage has work":     (REQUEUE, [SECOND_STAGE], IN_REQUEUE, None),
+    "a later stage's settings change": (REQUEUE._replace(stage="id 5", number=1), [FINISHED, SECOND_STAGE], IN_REQUEUE, 1),
     "equal stages go in order":        (REQUEUE, [FINISHED._replace(restarts=1), WORK], IN_REQUEUE, 1),
     "state would be lost":             (REQUEUE, [NOT_WHOLE], IN_REQUEUE, "HPCAI_RESUME=auto"),
     "state is lost on request":        (REQUEUE, [NOT_WHOLE], VARIABLE, 0),

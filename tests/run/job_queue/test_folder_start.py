@@ -11,6 +11,7 @@ from hpcai.common import job_record
 from hpcai.errors import CheckpointError, Preempted, UsageError
 from hpcai.run.queue import continuation, folder_start, requeue
 from hpcai.submit import checks
+from hpcai.submit.decision import JobEnd, decide
 from hpcai.train.__main__ import main
 from hpcai.train.planning.files import read_options
 from tests.support.run.run import saved
@@ -146,6 +147,65 @@ def test_submit_refuses_a_directory_with_a_run_before_it_queues(start):
         checks.check_folder(read_options(["--run-dir=run"]))
     for word in ("auto", "never"):
         checks.check_folder(read_options(["--run-dir=run", f"--resume={word}"]))
+
+
+def test_a_requeue_gives_no_run_the_state_of_a_later_one(start):
+    start("7")
+    run()
+    with pytest.raises(Preempted), hpcai.Run("run", hpcai.comm.alone(), resume="auto") as loop:
+        total = loop.track(total=np.zeros(1))
+        for step in loop.steps(20):
+            total += 100
+            stop_at(step, 10)
+    start("7", restarts=1)
+    with pytest.raises(UsageError, match="expected no earlier run"):
+        run()
+
+
+def test_a_stop_that_another_run_has_followed_stays_in_a_requeue(start, tmp_path, monkeypatch):
+    def stop_early():
+        with hpcai.Run("first", hpcai.comm.alone(), quiet=True) as loop:
+            total = loop.track(total=np.zeros(1))
+            for step in loop.steps(100):
+                total += 1
+                if step == 4:
+                    loop.request_stop()
+        return total[0]
+
+    monkeypatch.setenv("HPCAI_JOB_FILE", str(tmp_path / "job"))
+    start("7")
+    assert stop_early() == 5
+    preempted(run)
+    start("7", restarts=1)
+    assert (stop_early(), run()) == (5, ([4, 5, 6], 6))
+
+
+def test_a_job_s_next_command_keeps_the_request_for_a_requeue(start, tmp_path, monkeypatch):
+    monkeypatch.setenv("HPCAI_JOB_FILE", str(tmp_path / "job"))
+    job_record.write(tmp_path / "job", job_record.JobRecord().for_new_allocation())
+    start("7")
+    preempted(run)
+    start("7")
+    run(folder="next")
+    assert job_record.read(tmp_path / "job").client == "stopped"
+
+
+@pytest.mark.parametrize("has_handler", [False, True])
+def test_a_finished_run_is_no_word_of_a_program_that_answers_signals(
+    start, tmp_path, monkeypatch, has_handler
+):
+    at_exit = []
+    monkeypatch.setattr(requeue.atexit, "register", at_exit.append)
+    monkeypatch.setenv("HPCAI_JOB_FILE", str(tmp_path / "job"))
+    start("7")
+    run()
+    with monkeypatch.context() as patch:
+        patch.setattr(signal, "getsignal", lambda _: stop_at if has_handler else signal.SIG_DFL)
+        at_exit[-1]()
+    record = job_record.read(tmp_path / "job")
+    end = JobEnd(client=record.client, has_own_handler=record.has_own_handler)
+    assert decide(end)[:2] == ("finish", 0)
+    assert decide(end._replace(is_signaled=True)).action == ("requeue" if has_handler else "finish")
 
 
 def test_the_variable_continues_a_run_within_its_process(start):
