@@ -8,6 +8,7 @@ from unittest import mock
 import hpcai
 from hpcai.checkpoint import naming
 from hpcai.run.exchange import CHECKPOINT
+from hpcai.run.loops.program import _finished_folders
 from hpcai.run.steps import Steps
 from hpcai.run.tracked import kinds, tree
 from tests.support.command import wait_for
@@ -31,6 +32,7 @@ def result_of(program, name="", at=-1):
     def until(steps, *limits):
         return disturbed(steps, remaining_steps(steps, *limits))
 
+    _finished_folders.clear()  # as in a new process
     with mock.patch.object(Steps, "until", until):
         names = runpy.run_path(str(program), run_name="__main__")
     digest = tree.digest_of_all(tree.digests(kinds.describe(names["model"], ""), ""))

@@ -15,6 +15,7 @@ import contextlib
 import functools
 import json
 import math
+import os
 import weakref
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from types import FrameType
@@ -62,6 +63,12 @@ _MANY_RECORDS_WARNING = (
     "MiB. Checkpoints get slower, and at about ten times this size they fail. For so many "
     "iterations, start a new run whose outer loop is `for item in run.epochs(all_items)`."
 )
+
+_finished_folders: set[tuple[str, int]] = set()
+"""The checkpoints' location and the rank of each Run that has ended in order in this process.
+
+Folds that share a directory would each resume the first fold's final state; this reveals them.
+"""
 
 
 class LoopProgram:
@@ -114,9 +121,10 @@ class LoopProgram:
                     outer.is_left = True
                 self._close_left_loops()
                 self._end_in_order()
-            # A run without a folder catches no signals.
+            # A run without a folder catches no signals, and leaves no state for a later run.
             if job.folder is not None:
                 signals.pass_on(job.votes, job.settings.signals)
+                _finished_folders.add(self._folder_key())
         if clean_exit:
             raise SystemExit(0)
 
@@ -604,6 +612,10 @@ class LoopProgram:
         if is_later:  # drop what the code between finished loops has logged and requested
             self.steps.exchange = StepExchange(job.votes)
 
+    def _folder_key(self) -> tuple[str, int]:
+        """Return the key in `_finished_folders`. It has the rank, since ranks may be threads."""
+        return os.path.abspath(self._job.source.location), self._job.comm.rank
+
     def _check_first_batches(self, loop: LoopRecord, loader: Any) -> None:
         """Let an evaluation, and a branch with another number of samples, begin at epoch 0.
 
@@ -752,6 +764,13 @@ class LoopProgram:
             return
         loop = self.loops.records[-1]
         is_stopped = loop.end and not self._is_complete(loop)
+        # With resume=PATH, the program has asked for a finished state.
+        if self.steps.first < 0 and self._folder_key() in _finished_folders and not job.origin:
+            self._warn(
+                "No step was made: an earlier hpcai.Run of this program has finished in "
+                f"{job.source.run_dir}, and this one has resumed its final state. Give each fold "
+                "or trial a directory of its own, or loop over run.epochs(folds) in one Run."
+            )
         # Restarting a complete run is normal. A stopped run or a new branch is expected to train.
         if self.steps.first < 0 and (is_stopped or job.source.origin):
             self._warn(

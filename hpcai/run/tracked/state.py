@@ -32,7 +32,7 @@ from hpcai.common.xp import Array, bfloat16
 from hpcai.errors import CheckpointError, HpcaiError, UsageError
 from hpcai.reduce import GradientReducer
 from hpcai.run.state import Capture
-from hpcai.run.tracked import dtensors, implicit, kinds, merging, reducers, structure
+from hpcai.run.tracked import dtensors, implicit, kinds, merging, reducers, structure, unsaved
 from hpcai.run.tracked.declarations import Declaration, Declared, is_sharded_object, sharded
 from hpcai.run.tracked.gpus import RankGpus
 from hpcai.run.tracked.group import StateRanks
@@ -330,6 +330,10 @@ class TrackedState:
             self._undo_repeated_changes(variables, is_branch)
             self.implicit.restore(resumption.saved, self.ranks, is_branch)
             self.gpus.end_resume()
+            for name in self.values if self.ranks.rank == 0 else ():
+                if saved := resumption.saved.index[name].get("unsaved"):
+                    # A new tree would call `state_dict`, which may be collective, on one rank.
+                    unsaved.warn_of_changes(saved, unsaved.in_tree(self._restored[name].tree, name))
             # A name stays rebound in later checkpoints, even if this start never rebinds it.
             self._rebound.update(filter(resumption.was_rebound, self.values))
         self._resumption = None
@@ -498,6 +502,7 @@ class TrackedState:
                 "rebound": name in self._rebound,
                 "objects": objects,
                 "settings": initial.settings,
+                "unsaved": unsaved.digests(unsaved.in_tree(tree, name)),
             }
         if own := self.implicit.tree(ranks):
             common = ranks.common(digests(own, implicit.NAME))

@@ -1,7 +1,7 @@
 """Values that a model computes with, and that only its program can make.
 
-These are arrays in closures and globals, and a module's tensors outside its state dict. The
-trainer's checkpoint holds their digests, so that a resume can name those that differ.
+These are arrays in closures and globals, a module's tensors outside its state dict, and the static
+fields of pytrees. A checkpoint holds their digests, so that a resume can name those that differ.
 
 If such a value is random and unseeded, or training changes it, a resumed model silently computes
 something else. The digests only lead to a warning, so no function here may end a run.
@@ -20,7 +20,7 @@ from hpcai.common import log
 from hpcai.common.log import advisory
 from hpcai.common.text import name_list
 from hpcai.run.tracked import arrays, kinds
-from hpcai.run.tracked.tree import digest_of_text
+from hpcai.run.tracked.tree import ARRAY, StateNode, digest_of_text, nodes
 
 MAX_VALUES = 500
 """Bounds the time of a search and the digests in a checkpoint. Later values go unchecked."""
@@ -28,6 +28,19 @@ MAX_ELEMENTS = 1 << 16
 """Only a corner of an array is compared, since a closure may hold a whole data set."""
 
 Named = Iterable[tuple[str, Any]]
+
+
+def in_tree(tree: StateNode, name: str) -> Named:
+    """Yield the unsaved values within tracked state, with their paths."""
+    for path, node in nodes(tree, name):
+        if kinds.is_module(node.source):
+            yield from in_code(node.source, path, set())
+        elif node.kind == "pytree":
+            for key, value in getattr(node.source, "__dict__", {}).items():
+                # An attribute that is no child is a static field. Only simple types print alike in
+                # every start.
+                if key not in node.members and type(value) in (int, float, str):
+                    yield f"{path}.{key}", value
 
 
 def in_code(value: Any, name: str, seen: set[int]) -> Named:
@@ -89,8 +102,9 @@ def digests(values: Named) -> dict[str, str]:
 
 @advisory()
 def _text_of(value: Any) -> str | None:
-    """Return a digest of an array; None for one that is sparse, say."""
-    kinds.describe(value, "")  # raises for such an array
+    """Return a number as text, or a digest of an array; None for one that is sparse, say."""
+    if kinds.describe(value, "").kind != ARRAY:
+        return f"{value}"
     # Slice every axis: flattening could copy the whole array. The `...` keeps an array without
     # dimensions an array. With `edge` elements on each axis, the corner has at most MAX_ELEMENTS.
     edge = int(MAX_ELEMENTS ** (1 / max(value.ndim, 1)))

@@ -220,3 +220,16 @@ def test_a_folder_that_cannot_be_read_is_not_taken_for_one_without_records(start
     monkeypatch.setattr(os, "listdir", fail)
     with pytest.raises(OSError, match="Input/output error"):
         Ownership(Path("root"))
+
+
+@pytest.mark.slow
+def test_data_in_memory_tell_stages_apart():
+    torch = pytest.importorskip("torch")
+    from hpcai.torch.frameworks.preemption import outline
+
+    def forms(value):
+        x = torch.full((300, 2), value)
+        return [x, x.numpy(), torch.utils.data.TensorDataset(x), [{"x": row} for row in x]]
+
+    for first, again, other in zip(forms(1.0), forms(1.0), forms(2.0), strict=True):
+        assert outline([], first) == outline([], again) != outline([], other)

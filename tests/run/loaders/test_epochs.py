@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+import hpcai
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.run.loops import call_site
 from hpcai.run.queue import signals
@@ -301,6 +302,17 @@ def tracks_too_late(run, make):
 def test_state_that_is_tracked_after_an_epochs_loop_is_named_at_once(tmp_path, capsys):
     start(tmp_path, tracks_too_late)
     assert "did not track best before its inner loop" in capsys.readouterr().err
+
+
+def test_runs_of_folds_that_share_a_folder_get_a_warning(tmp_path, capsys):
+    def fold(folder):
+        with hpcai.Run(folder, hpcai.comm.threads.alone(), quiet=True) as run:
+            run.track(weights=[])
+            list(run.batches([1, 2]))
+        return capsys.readouterr().err
+
+    assert [fold(tmp_path / name) for name in "ab"] == ["", ""]
+    assert "Give each fold or trial a directory of its own" in fold(tmp_path / "a")
 
 
 def decays_before_the_loop(run, make):

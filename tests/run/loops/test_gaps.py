@@ -68,7 +68,17 @@ def phases_of_folds(run, make, see):
             make(np.add(weights, batch, out=weights).item())
 
 
-@pytest.mark.parametrize("program", [phases, plain_folds, loops_of_an_epoch, phases_of_folds])
+def totals_by_the_step(run, make, see):
+    weights = run.track(weights=np.ones(1))
+    for _ in run.steps(2):
+        make(np.add(weights, 1, out=weights).item())
+    for _ in run.steps(run.step + 3):
+        make(np.add(weights, 10, out=weights).item())
+
+
+@pytest.mark.parametrize(
+    "program", [phases, plain_folds, loops_of_an_epoch, phases_of_folds, totals_by_the_step]
+)
 def test_code_between_loops_sees_the_state_of_the_first_time(tmp_path, program):
     seen = {}
 
@@ -196,3 +206,23 @@ def test_a_model_and_a_new_optimizer_of_each_phase_are_rewound(tmp_path):
         made = start(tmp_path, body, leave_at=step, resume="auto")
     assert made == start(None, body)
     assert len(seen) == 3
+
+
+def test_code_after_an_earlier_loop_draws_the_numbers_of_the_first_time(tmp_path):
+    subsets = []
+
+    def program(run, make):
+        np.random.seed(0)
+        weights = run.track(weights=np.zeros(1))
+        for _ in run.steps(2):
+            make(np.add(weights, np.random.rand(), out=weights).item())
+        subsets.append(np.random.permutation(100).tolist())
+        for _ in run.steps(4):
+            make(np.add(weights, np.random.rand(), out=weights).item())
+        for _ in run.steps(7):
+            make(np.add(weights, np.random.rand(), out=weights).item())
+
+    start(tmp_path, program, 1, leave_at=5)
+    start(tmp_path, program, 1)
+    assert len(subsets) == 2
+    assert subsets[0] == subsets[1]

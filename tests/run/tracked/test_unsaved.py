@@ -50,29 +50,51 @@ def module(seed):
     return net
 
 
+def pytree(seed):
+    equinox = pytest.importorskip("equinox")
+
+    class Scaled(equinox.Module):
+        w: np.ndarray
+        scale: int = equinox.field(static=True)
+
+    return Scaled(np.ones(2), seed)
+
+
 def fit(model, folder, steps, comm):
     hpcai.fit(model, (X, X[:, :1]), comm, steps=steps, batch=8, run_dir=folder, resume="auto")
 
 
+def loop(model, folder, steps, comm):
+    with hpcai.Run(folder, comm=comm) as run:
+        model = run.track(model=model)
+        for _ in run.steps(steps):
+            pass
+
+
 @pytest.mark.parametrize(
-    ("build", "names"),
+    ("train", "build", "names"),
     [
-        (closure, "features.matrix"),
-        pytest.param(jitted, "loss.matrix", marks=pytest.mark.slow),
-        pytest.param(module, "module.matrix", marks=pytest.mark.slow),
+        (fit, closure, "features.matrix"),
+        pytest.param(fit, jitted, "loss.matrix", marks=pytest.mark.slow),
+        pytest.param(fit, module, "module.matrix", marks=pytest.mark.slow),
+        pytest.param(loop, module, "model.matrix, model.table", marks=pytest.mark.slow),
+        pytest.param(loop, pytree, "model.scale", marks=pytest.mark.slow),
     ],
 )
-def test_only_changed_values_are_named(build, names, tmp_path, capfd):
+def test_only_changed_values_are_named(train, build, names, tmp_path, capfd):
     def start(seed, steps):
         models = [build(seed), build(seed)]
-        hpcai.run_threads(2, lambda comm: fit(models[comm.rank], str(tmp_path), steps, comm))
+        hpcai.run_threads(2, lambda comm: train(models[comm.rank], str(tmp_path), steps, comm))
         return capfd.readouterr().err
 
     first = build(0)
-    hpcai.run_threads(1, lambda comm: fit(first, str(tmp_path), 1, comm))
+    hpcai.run_threads(1, lambda comm: train(first, str(tmp_path), 1, comm))
     assert "values now differ" not in start(seed=0, steps=2)
-    with pytest.raises(CheckpointError, match=f"trained with other values of {names}, which"):
-        start(seed=1, steps=3)
+    if train is fit:
+        with pytest.raises(CheckpointError, match=f"trained with other values of {names}, which"):
+            start(seed=1, steps=3)
+        return
+    assert start(seed=1, steps=3).count(f"holds {names}, and the values now differ") == 1
 
 
 def test_fit_resumes_with_another_cache_and_a_rounded_constant(tmp_path):

@@ -4,7 +4,7 @@ import contextlib
 
 import hpcai
 from hpcai.errors import Preempted
-from hpcai.run.loops.program import LoopProgram
+from hpcai.run.loops.program import LoopProgram, _finished_folders
 from hpcai.run.queue import signals
 from tests.support.run.ranks import on_ranks
 
@@ -25,6 +25,7 @@ def start(folder, body, ranks=1, leave_at=None, **settings):
         signals._unanswered.clear()
         return made
 
+    _finished_folders.clear()  # as in a new process
     return on_ranks(ranks, program)[0]
 
 

@@ -7,6 +7,7 @@ import numpy as np
 import hpcai
 from hpcai.checkpoint import naming
 from hpcai.checkpoint.local import LocalStore
+from hpcai.run.loops.program import _finished_folders
 from tests.support.run.ranks import on_ranks
 
 
@@ -21,6 +22,7 @@ def count(folder, ranks, total, each_step=lambda run, step: None, **settings):
                 each_step(run, step)
         return counts.tolist()
 
+    _finished_folders.clear()  # as in a new process
     return on_ranks(ranks, program)[0]
 
 
