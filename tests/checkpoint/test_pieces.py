@@ -107,7 +107,7 @@ def test_a_run_resumes_on_other_ranks(tmp_path, short_of_memory):
     def program(comm, steps):
         common = np.zeros(3000)
         rows = np.zeros(6000)[comm.chunk(6000)]
-        with hpcai.Run(tmp_path, comm=comm, quiet=True) as run:
+        with hpcai.Run(tmp_path, comm=comm, resume="auto", quiet=True) as run:
             run.track(common=common, rows=hpcai.sharded(rows))
             for _ in run.steps(steps):
                 common += np.arange(3000)

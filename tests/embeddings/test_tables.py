@@ -87,7 +87,7 @@ def test_tables_on_any_ranks_equal_whole_tables(ranks):
 
 
 def train_in_run(comm, folder, steps, **options):
-    with hpcai.Run(folder, comm, quiet=True) as run:
+    with hpcai.Run(folder, comm, resume="auto", quiet=True) as run:
         tables = run.track(tables=new_tables(comm, reproducible=True, **options))
         assert tables.steps == run.step
         for step in run.steps(steps):

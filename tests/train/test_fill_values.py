@@ -206,7 +206,7 @@ def test_the_loaders_of_a_stored_loop_keep_its_rule(capsys, loop, format, is_mas
     hdf5(-999)
 
     def gaps(epochs):
-        with hpcai.Run("run", threads.alone()) as run:
+        with hpcai.Run("run", threads.alone(), resume="auto") as run:
             found = [np.isnan(batch["y"]).any() for batch in loop(run, epochs)]
             return [
                 *found,

@@ -135,13 +135,14 @@ def test_functions_that_may_keep_state_get_no_trial_call():
 def test_the_resume_of_another_runs_last_checkpoint_has_its_model(had_other_run):
     options = {"hidden": (8,), "steps": 4}
     first = hpcai.fit("mlp", "digits", run_dir="a", **options)
-    in_folder = first.parameters
     if had_other_run:  # whose checkpoints must stay
-        in_folder = hpcai.fit("mlp", "digits", run_dir="b", seed=1, **options).parameters
+        other = hpcai.fit("mlp", "digits", run_dir="b", seed=1, **options).parameters
     for _ in range(2):
         resumed = hpcai.fit("mlp", "digits", run_dir="b", resume=first.checkpoint, **options)
         np.testing.assert_equal(resumed.parameters, first.parameters)
-        np.testing.assert_equal(hpcai.load("b").parameters, in_folder)
+        np.testing.assert_equal(hpcai.load("b").parameters, first.parameters)
+    if had_other_run:
+        np.testing.assert_equal(hpcai.load("b/previous-1").parameters, other)
 
 
 @pytest.mark.parametrize(

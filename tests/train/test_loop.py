@@ -390,6 +390,7 @@ def test_starting_afresh_moves_the_earlier_run_aside(tmp_path):
     for _ in range(3):
         train(1, options(tmp_path, "--steps", "3"))
     assert sorted(p.name for p in (tmp_path / "run").iterdir()) == [
+        ".job.json",
         ".lock",
         "checkpoints",
         "events.jsonl",
@@ -414,6 +415,7 @@ def test_checkpoints_behind_a_link_are_moved_aside_there(tmp_path):
         "step-000000003",
     ]
     assert sorted(p.name for p in (tmp_path / "run" / "previous-2").iterdir()) == [
+        ".job.json",
         "events.jsonl",
         "metrics.jsonl",
         "summary.json",

@@ -88,7 +88,7 @@ def test_only_the_users_option_keeps_fewer_checkpoints(again, kept):
 @pytest.mark.parametrize("again, kept", [({}, 4), ({"keep_checkpoints": 2}, 2)])
 def test_only_the_users_argument_keeps_fewer_checkpoints_of_a_run(again, kept):
     for steps, options in ((3, {"keep_checkpoints": 4}), (4, again), (5, {})):
-        with hpcai.Run("run", threads.alone(), checkpoint_steps=1, **options) as run:
+        with hpcai.Run("run", threads.alone(), resume="auto", checkpoint_steps=1, **options) as run:
             run.track(w=np.zeros(2))
             list(run.steps(steps))
     assert len(list(Path("run/checkpoints").glob("step-*"))) == kept

@@ -56,7 +56,7 @@ def titles(html):
 
 def test_a_resumed_loop_has_each_step_once_and_all_its_names(tmp_path, capsys):
     for total in (4, 6, 9):
-        with hpcai.Run(tmp_path, threads.alone(), quiet=True) as run:
+        with hpcai.Run(tmp_path, threads.alone(), resume="auto", quiet=True) as run:
             run.track(count=np.zeros(1))
             for number in run.steps(total):
                 run.log(lr=number)

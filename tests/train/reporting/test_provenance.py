@@ -28,7 +28,13 @@ def test_a_checkpoint_names_options_and_parents(tmp_path):
     assert meta["parents"] == []
     provenance = meta["provenance"]
     assert parser.from_values(provenance["options"]) == parser.parse(
-        ["--hidden", "4", "--run-dir", str(tmp_path / "first"), "--steps", "2", "--lr", "0.25"]
+        [
+            "--hidden=4",
+            f"--run-dir={tmp_path / 'first'}",
+            "--steps=2",
+            "--lr=0.25",
+            "--resume=never",
+        ]
     )
     assert {"hpcai", "python", "numpy", "kernels"} <= provenance["versions"].keys()
     begun = {"relation": "weights", "digest": format.digest(first), "path": first}
