@@ -214,8 +214,8 @@ def read_part(
         problem = f"an error ({error.strerror or error}); try again when it can be read"
     except (ValueError, RecursionError):
         problem = (
-            "a damaged file; restore it, or delete it and tell the program which checkpoint to "
-            "resume from"
+            "a damaged file; restore it, or delete it and pass the checkpoint as resume, "
+            "ckpt_path or resume_from_checkpoint"
         )
     raise UsageError(f"expected hpcai's record of a job in {path}, got {problem}")
 

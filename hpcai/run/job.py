@@ -357,6 +357,8 @@ class Job:
             if failure:  # it was reported already, and older checkpoints remain
                 preempted = signals.check(self.summed_votes, self.step, written=False) or preempted
             self.report_checkpoint()
+            if self.settings.resume == "never":  # the variable does not override that
+                preempted.args = (str(preempted).replace("HPCAI_RESUME=auto or ", ""),)
             # The exit handler needs these to print one line, and to tell whether all ranks of the
             # job leave or only this run's.
             preempted.run_rank = self.comm.rank

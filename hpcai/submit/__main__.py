@@ -286,6 +286,11 @@ def _program(args: SubmitOptions, command: list[str]) -> _Submission:
         notes += pattern.check(job)
     if job.done_when:
         pattern.require_own(job, "done_when")
+        if "*" in job.done_when or Path(job.done_when).is_dir():
+            raise UsageError(
+                f"--done-when: expected one file, got the directory or pattern {job.done_when!r}; "
+                "name the file that the program writes last"
+            )
     checks.check_program(folder, args.time, args.signal_seconds)
     return _Submission(job, "program", text, [*notes, *gpu_notes])
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import stat
 import re
 import sys
 from collections.abc import Iterator, Sequence
@@ -262,7 +263,8 @@ def _version_of(file: str) -> str:
     """Return a text that changes when a file is written or replaced, whatever the clocks say."""
     with contextlib.suppress(OSError):
         status = os.stat(os.path.expanduser(file))
-        return f"{status.st_mtime_ns} {status.st_size}"
+        if not stat.S_ISDIR(status.st_mode):  # a directory changes with each checkpoint in it
+            return f"{status.st_mtime_ns} {status.st_size}"
     return ABSENT
 
 

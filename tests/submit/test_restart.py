@@ -443,6 +443,8 @@ def test_a_restart_that_dies(allocation, words, more, code, launches):
         ("--checkpoints= -- true", "expected a pattern"),
         ("--checkpoints=a -- --epochs=1", "expected a program"),
         ("--done-when=a -- --epochs=1", "expected a program"),
+        ("--done-when=. -- true", "expected one file"),
+        ("--done-when=*.done -- true", "expected one file"),
         ("--done-when= -- true", "expected a value"),
         ("--done-when=a --sweep=a=1,2 -- true", "differs between the tasks"),
         ("--checkpoints=a --save-signal=KILL -- true", "USR2"),
