@@ -13,8 +13,8 @@ from __future__ import annotations
 
 import contextlib
 import os
-import stat
 import re
+import stat
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
