@@ -110,7 +110,7 @@ DEFAULTS = {
     "compress": "none",
     "compress_smallest": 4096,
     "fixed_micro_batch": 8,
-    "resume": "never",
+    "resume": "requeue",
     "checkpoint_steps": 500,
     "keep_checkpoints": 2,
     "signals": ("USR1", "TERM"),

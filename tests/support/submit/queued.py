@@ -24,7 +24,9 @@ class QueuedProgram:
     def wait_for(self, words, times=1):
         def has_come():
             log = self.log()
-            assert not re.search("hpcai: (error|the program ended with exit)", log), log
+            assert not re.search(
+                "hpcai: (error|the program ended with exit(?!.*; requeued))", log
+            ), log
             return log.count(words) >= times
 
         wait_for(has_come, self.log, limit=200)

@@ -86,7 +86,7 @@ def in_run(kind, name, signaled_step=None):
     state, loader = build(kind)
     steps = []
     try:
-        with hpcai.Run(FOLDER / kind / name, quiet=True) as run:
+        with hpcai.Run(FOLDER / kind / name, resume="auto", quiet=True) as run:
             run.track(**state)
             for x in run.batches(loader, epochs=1, data="own"):
                 steps.append(run.step)
