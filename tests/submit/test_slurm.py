@@ -514,7 +514,7 @@ def test_a_c_program_is_requeued_and_survives_a_truncated_checkpoint(slurm, tmp_
     job.restart(1, truncates=True)
     log = job.completes()
     assert re.search(f"(?s)the one before.*2 ranks begin at step [1-9].*{solver.RESULT}", log), log
-    assert "stopped (exit code 0)" in log
+    assert "exit code 0 after a signal; requeued" in log
     assert not (tmp_path / "canary").exists()
 
 
