@@ -184,7 +184,7 @@ def code_between(before: Calls, after: Calls) -> GapCode:
     for code, offset in (*before, *after):
         calls_by_code[code].append(offset)
     effects = 0
-    names = set()
+    names: set[Any] = set()
     is_called = False  # whether the gap calls this function, or returns from it
     for code, calls in calls_by_code.items():
         instructions = list(dis.get_instructions(code))

@@ -588,7 +588,7 @@ class TrackedState:
             # parameters are meant to be equal.
             if declared.declaration.merge != "mean":
                 continue
-            named = getattr(declared.value, "named_parameters", list)()
+            named: Any = getattr(declared.value, "named_parameters", list)()
             parameters = {f"{name}.{key}": parameter for key, parameter in named}
             self.ranks.comm.require_same(
                 "use the same seed on all ranks, or comm.broadcast", **parameters
