@@ -82,6 +82,8 @@ def test_a_count_that_may_be_one_is_written_by_the_function_that_knows_the_singu
         "training.py: {split} samples",
         "training.py: {split} files",
         "records.py: {format_class.name} shards",  # no count
+        "steps.py: {job.comm.size} ranks",  # two at least, since they differ
+        "lightning_warnings.py: {type(callback).__name__} runs",  # a verb
     }
     occurrences = set()
     for path in sorted((Path(__file__).parent.parent / "hpcai").rglob("*.py")):

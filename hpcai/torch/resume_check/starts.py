@@ -291,9 +291,9 @@ class ResumeCheck:
         if progress.why_not_requeued:
             return verdicts.not_requeued(progress.why_not_requeued, self._signal_name)
         progress.start = "resume"
+        steps = counted(self._step - progress.saved_step, "step")
         return verdicts.run_again(
-            f"noted the {self._step - progress.saved_step:,} steps after a preemption at step "
-            f"{progress.saved_step:,}",
+            f"noted the {steps} after a preemption at step {progress.saved_step:,}",
             "resume there and compare",
         )
 
