@@ -384,7 +384,8 @@ def history(name, seed, trace):
     numbers = itertools.count(3)
     differs_in = rng.choice(["argument", "variable", "data"])
     jobs = [Job(0, 1, differs_in=differs_in), Job(1, 2, differs_in=differs_in)]
-    is_shared = "{}" not in (getattr(client, "directory", "") or "") and name != "program"
+    # Lightning's records lie in one root folder, wherever its checkpoints go.
+    is_shared = "{}" not in client.directory if isinstance(client, Own) else name != "program"
     started = set()
     for _ in range(EVENTS):
         job = jobs[rng.random() < 0.35]
